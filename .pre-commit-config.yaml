@@ -21,4 +21,4 @@ repos:
         name: deno fmt
         entry: .venv/bin/deno fmt
         language: system
-        files: ^flowdistill/review/static/.*\.js$
+        files: ^flowdistill/study/review/static/.*\.js$

@@ -83,7 +83,7 @@ lint: $(STAMP) ## check the format, lint and types of Python and JavaScript, the
 	$(BIN)/snakefmt --check Snakefile rules
 	$(DENO) fmt --check
 	$(DENO) lint --quiet
-	$(DENO) check --quiet flowdistill/review/static/app.js
+	$(DENO) check --quiet flowdistill/study/review/static/app.js
 	$(BIN)/hadolint Dockerfile
 	@PATH="$(CURDIR)/$(BIN):$$PATH" snakemake --lint
 

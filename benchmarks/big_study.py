@@ -37,11 +37,11 @@ from common import emit, log
 import flowdistill
 from flowdistill.encoders.rows import RowWriter, StoredRows, stack_rows
 from flowdistill.encoders.store import feature_attributes, find_features, read_timing
-from flowdistill.fitting.run import open_run
+from flowdistill.fitting.run_state import open_run
 from flowdistill.frames.views import STEPS_PER_WINDOW
-from flowdistill.review.session import Session
 from flowdistill.runs.spec import FeatureRequest, FeatureSpec, FitSpec
-from flowdistill.study.events import Event
+from flowdistill.study.review.session import Session
+from flowdistill.temporal.events import Event
 from pipeline_lib.video.ffmpeg import ffmpeg_executable
 
 FPS = 30

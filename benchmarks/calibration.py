@@ -26,12 +26,12 @@ from common import emit, log
 from raters import calibrate_raters
 
 from flowdistill import StudyResults, fit, load_results
-from flowdistill.fitting.run import open_run
+from flowdistill.fitting.run_state import open_run
 from flowdistill.labels.listing import listed_recordings
-from flowdistill.measures.bouts import MEASURES
-from flowdistill.measures.ethogram import Ethogram
 from flowdistill.runs.spec import FitSpec
-from flowdistill.study.events import Recording, Span, merge_spans
+from flowdistill.study.measures.bouts import MEASURES
+from flowdistill.study.measures.ethogram import Ethogram
+from flowdistill.temporal.events import Recording, Span, merge_spans
 from pipeline_lib.datasets.reserved_labels import ANNOTATED
 
 STRETCH_SECONDS = 30

@@ -20,12 +20,12 @@ import pandas as pd
 from common import emit, log
 
 from flowdistill import load_results
-from flowdistill.measures.bouts import MEASURES
-from flowdistill.measures.checking import CONTEXT_SECONDS
-from flowdistill.measures.combine import Training, combine_results
-from flowdistill.measures.ethogram import Ethogram, RaterPair
-from flowdistill.measures.suggestions import MIN_CONTINUATION_SECONDS, suggest
-from flowdistill.study.events import Event, Recording, Span, intersect_spans, merge_spans, total_seconds
+from flowdistill.study.measures.bouts import MEASURES
+from flowdistill.study.measures.checking import CONTEXT_SECONDS
+from flowdistill.study.measures.combine import Training, combine_results
+from flowdistill.study.measures.ethogram import Ethogram, RaterPair
+from flowdistill.study.measures.suggestions import MIN_CONTINUATION_SECONDS, suggest
+from flowdistill.temporal.events import Event, Recording, Span, intersect_spans, merge_spans, total_seconds
 
 NUM_OUTER_FOLDS = 4
 TOLERANCES = {"all": 0.0, "off by 0.5 s": 0.5, "none": math.inf}

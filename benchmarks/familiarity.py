@@ -14,8 +14,8 @@ import pandas as pd
 from common import emit
 
 from flowdistill.encoders.store import FeatureStore
-from flowdistill.fitting.familiarity import Neighbors, fit_neighbors
-from flowdistill.fitting.run import open_run
+from flowdistill.fitting.classifiers.familiarity import Neighbors, fit_neighbors
+from flowdistill.fitting.run_state import open_run
 
 FEATURES = ("appearance.global", "motion.mirrored")
 

@@ -21,17 +21,17 @@ from common import emit, log
 from scipy.stats import sem
 
 from flowdistill.encoders.store import FeatureStore
+from flowdistill.fitting.classifiers.cross_validation import cross_validate
 from flowdistill.fitting.clips import LabeledVideos, predict_held_out
-from flowdistill.fitting.cross_validation import cross_validate
-from flowdistill.fitting.run import open_run
-from flowdistill.fitting.steps import Steps, split_steps
-from flowdistill.fitting.timelines import predict_held_out as predict_timelines
-from flowdistill.review.recordings import rank_spans
-from flowdistill.review.selection import choose_batch, label_margins, leave_one_out, project
+from flowdistill.fitting.recordings.steps import Steps, split_steps
+from flowdistill.fitting.recordings.timelines import predict_held_out as predict_timelines
+from flowdistill.fitting.run_state import open_run
 from flowdistill.runs.spec import FitSpec
-from flowdistill.study.events import Span, active, is_within, merge_spans
-from flowdistill.study.segmentation import segmental_f1
-from flowdistill.study.timeline import Timeline
+from flowdistill.study.review.recordings_view import rank_spans
+from flowdistill.study.review.selection import choose_batch, label_margins, leave_one_out, project
+from flowdistill.temporal.events import Span, active, is_within, merge_spans
+from flowdistill.temporal.segmentation import segmental_f1
+from flowdistill.temporal.timeline import Timeline
 from pipeline_lib.artifacts.tables import read_table
 
 BATCH_SIZE = 12

@@ -19,12 +19,12 @@ import numpy as np
 import pandas as pd
 from common import emit, log
 
-from flowdistill.measures.agreement import Comparison, Raters, compare_raters
-from flowdistill.measures.bouts import MEASURES
-from flowdistill.measures.ethogram import Ethogram, RaterPair, Track
-from flowdistill.measures.study import StudyResults
-from flowdistill.study.events import Span, merge_spans
-from flowdistill.study.observation import Observation
+from flowdistill.study.measures.bouts import MEASURES
+from flowdistill.study.measures.ethogram import Ethogram, RaterPair, Track
+from flowdistill.study.measures.rater_comparison import Comparison, Raters, compare_raters
+from flowdistill.study.measures.results import StudyResults
+from flowdistill.temporal.events import Span, merge_spans
+from flowdistill.temporal.observation import Observation
 
 NUM_NULL_STUDIES = 40
 NUM_TRIALS = 6

@@ -17,10 +17,10 @@ import torch.nn.functional as F
 from common import log
 from torch import Tensor, nn
 
-from flowdistill.frames.recording import VideoReader
+from flowdistill.frames.sliding_windows import VideoReader
 from flowdistill.inference.hmm import posterior
-from flowdistill.study.segmentation import segmental_f1
-from flowdistill.study.timeline import Timeline
+from flowdistill.temporal.segmentation import segmental_f1
+from flowdistill.temporal.timeline import Timeline
 from pipeline_lib.config.data import FrameFormat
 
 FPS = 2

@@ -36,19 +36,19 @@ from common import emit, log
 from tcn import predict_held_out
 
 from flowdistill.encoders.base import limited_threads
-from flowdistill.fitting import sampling
 from flowdistill.fitting.evaluation import read_results
 from flowdistill.fitting.history import current_model
-from flowdistill.fitting.run import open_run
-from flowdistill.fitting.timelines import fit_timelines
-from flowdistill.frames.recording import VideoReader
-from flowdistill.measures.icc import intraclass_correlation
+from flowdistill.fitting.recordings import sampling
+from flowdistill.fitting.recordings.timelines import fit_timelines
+from flowdistill.fitting.run_state import open_run
+from flowdistill.frames.sliding_windows import VideoReader
 from flowdistill.runs.layout import FUSION_PREDICTIONS, RunLayout
 from flowdistill.runs.options import path_resolver
 from flowdistill.runs.timeline_table import read_timelines
-from flowdistill.study.events import Event, Span, active, merge_spans, subtract_spans
-from flowdistill.study.segmentation import OVERLAPS, edit_score, segmental_f1, segments
-from flowdistill.study.timeline import Timeline
+from flowdistill.study.measures.icc import intraclass_correlation
+from flowdistill.temporal.events import Event, Span, active, merge_spans, subtract_spans
+from flowdistill.temporal.segmentation import OVERLAPS, edit_score, segmental_f1, segments
+from flowdistill.temporal.timeline import Timeline
 from pipeline_lib.datasets.reserved_labels import ANNOTATED, BACKGROUND
 
 RECORDINGS = {

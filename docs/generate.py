@@ -14,7 +14,7 @@ from pipeline_lib.orchestration.plan import load_plan
 
 ROOT = Path(__file__).parents[1]
 ENTRY_POINTS = ("fit", "load_model", "Predictor")
-RETURNED = ("study.timeline.Timeline", "study.events.Event")
+RETURNED = ("temporal.timeline.Timeline", "temporal.events.Event")
 
 
 def _cell(text: str) -> str:

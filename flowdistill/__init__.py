@@ -23,19 +23,19 @@ if TYPE_CHECKING:
     from flowdistill.encoders.base import FrozenEncoder
     from flowdistill.encoders.registry import register_encoder
     from flowdistill.fitting.api import fit
+    from flowdistill.fitting.features.run_features import RunFeatures
     from flowdistill.fitting.result import DataWarning, FitResult
-    from flowdistill.fitting.run_features import RunFeatures
     from flowdistill.flow.in_memory import compute_flow
     from flowdistill.frames.views import View
     from flowdistill.inference.load import create_model, load_model
     from flowdistill.inference.prediction import Prediction
     from flowdistill.inference.predictor import Predictor
-    from flowdistill.labels.sheet import read_observations
-    from flowdistill.measures.study import StudyResults
-    from flowdistill.review.results import load_results
     from flowdistill.runs.spec import HeadOptions
-    from flowdistill.study.observation import Observation
-    from flowdistill.study.regions import Region
+    from flowdistill.study.measures.results import StudyResults
+    from flowdistill.study.review.results_view import load_results
+    from flowdistill.study.sheet import read_observations
+    from flowdistill.temporal.observation import Observation
+    from flowdistill.temporal.regions import Region
     from pipeline_lib.objectives.distillation_loss import DistillationLoss
     from pipeline_lib.objectives.modist.contrastive_loss import MoDistLoss
     from pipeline_lib.plugins import (
@@ -88,12 +88,12 @@ _MODULES = {
     "FrozenEncoder": "flowdistill.encoders.base",
     "HeadOptions": "flowdistill.runs.spec",
     "MoDistLoss": "pipeline_lib.objectives.modist.contrastive_loss",
-    "Observation": "flowdistill.study.observation",
+    "Observation": "flowdistill.temporal.observation",
     "Prediction": "flowdistill.inference.prediction",
     "Predictor": "flowdistill.inference.predictor",
-    "Region": "flowdistill.study.regions",
-    "RunFeatures": "flowdistill.fitting.run_features",
-    "StudyResults": "flowdistill.measures.study",
+    "Region": "flowdistill.temporal.regions",
+    "RunFeatures": "flowdistill.fitting.features.run_features",
+    "StudyResults": "flowdistill.study.measures.results",
     "UserError": "pipeline_lib.utils.errors",
     "Video": "pipeline_lib.plugins",
     "View": "flowdistill.frames.views",
@@ -102,8 +102,8 @@ _MODULES = {
     "fit": "flowdistill.fitting.api",
     "list_models": "pipeline_lib.plugins",
     "load_model": "flowdistill.inference.load",
-    "load_results": "flowdistill.review.results",
-    "read_observations": "flowdistill.labels.sheet",
+    "load_results": "flowdistill.study.review.results_view",
+    "read_observations": "flowdistill.study.sheet",
     "register_dataset": "pipeline_lib.plugins",
     "register_distance": "pipeline_lib.plugins",
     "register_encoder": "flowdistill.encoders.registry",

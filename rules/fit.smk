@@ -1,6 +1,6 @@
 """Run the jobs of `flowdistill fit --profile`, which extract the features that are not cached yet.
 
-This is a separate workflow. It runs in the folder of job files that `flowdistill/fitting/extract.py` has prepared.
+This is a separate workflow. It runs in the folder of job files that `flowdistill/fitting/features/extract.py` has prepared.
 """
 
 import sys

@@ -199,8 +199,8 @@ def review(
             common.reject_options(name, coder=coder, blind=blind, port=port)
 
     with common.waiting("Opening the run"):
-        from flowdistill.review.server import serve
-        from flowdistill.review.session import Session
+        from flowdistill.study.review.server import serve
+        from flowdistill.study.review.session import Session
 
         session = Session(run, coder, blind)
     if train_on is not None:
@@ -224,6 +224,6 @@ def review(
 
 def embed_shard(job: Path, output: Path, threads: int = 1) -> None:
     """Extract the features of one job of `flowdistill fit --profile`."""
-    from flowdistill.fitting.extract import run_cluster_job
+    from flowdistill.fitting.features.extract import run_cluster_job
 
     run_cluster_job(job, output, threads)

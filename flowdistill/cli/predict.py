@@ -14,8 +14,8 @@ from typer import Argument, Option
 
 from flowdistill.cli import common
 from flowdistill.cli.results import print_warnings
-from flowdistill.study.observation import Observation, group_by_trial
-from flowdistill.study.regions import Region, Regions, parse_regions, read_regions, regions_for
+from flowdistill.temporal.observation import Observation, group_by_trial
+from flowdistill.temporal.regions import Region, Regions, parse_regions, read_regions, regions_for
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.storage import as_path
 
@@ -23,9 +23,9 @@ if TYPE_CHECKING:
     from flowdistill.inference.predictor import Predictor
     from flowdistill.inference.timeline_files import Writer
     from flowdistill.labels.paths import VideoIndex
-    from flowdistill.labels.sheet import Sheet
     from flowdistill.runs.options import FitOptions
-    from flowdistill.study.timeline import Timeline
+    from flowdistill.study.sheet import Sheet
+    from flowdistill.temporal.timeline import Timeline
 
 _model_option = partial(Option, rich_help_panel="Pretrained models and experiments")
 _clip_option = partial(Option, rich_help_panel="Clips")
@@ -391,8 +391,8 @@ def _write_summary(
     predictor: "Predictor", bin_seconds: float | None, file: TextIO, timelines: Sequence["Timeline"], _: Path
 ) -> None:
     """Write the table of bouts with the model's held-out errors, and warn about values that may be wrong."""
-    from flowdistill.measures.export import csv_text
-    from flowdistill.measures.study import StudyResults
+    from flowdistill.study.measures.export import csv_text
+    from flowdistill.study.measures.results import StudyResults
 
     results = StudyResults.from_timelines(timelines, predictor)
     file.write(csv_text(results.table(bin_seconds=bin_seconds)))
@@ -431,9 +431,9 @@ def _timeline_writers(
 
 def _choose_sheet(run: Path, option: str | None, videos: Sequence[str]) -> "Sheet | str":
     """Return the sheet given with ``--sheet``, or else the rows of the run's sheet that describe any of the videos."""
-    from flowdistill.labels.sheet import Sheet, read_sheet, rows_about
     from flowdistill.runs.layout import RunLayout
     from flowdistill.runs.options import read_options
+    from flowdistill.study.sheet import Sheet, read_sheet, rows_about
 
     if option == "none":
         return Sheet(Path(), [], [])
@@ -455,7 +455,7 @@ def _choose_sheet(run: Path, option: str | None, videos: Sequence[str]) -> "Shee
 
 def _choose_observations(run: Path, option: str | None, videos: Sequence[str], regions: Regions) -> list[Observation]:
     """Return the observations of the videos according to ``--sheet``, or else according to the run's sheet."""
-    from flowdistill.labels.sheet import read_observations
+    from flowdistill.study.sheet import read_observations
 
     observations = read_observations(_choose_sheet(run, option, videos), videos, regions)
     if not observations:

@@ -48,8 +48,8 @@ def merge(
     flowdistill merge run run_from_ben
     flowdistill merge run run_from_ben --ours 1,3 --theirs 2
     """
-    from flowdistill.review.merge import Side, merge_copy
-    from flowdistill.review.session import Session
+    from flowdistill.study.merge import Side, merge_copy
+    from flowdistill.study.review.session import Session
 
     session = Session(run)
     options: dict[Side, str | None] = {"ours": ours, "theirs": theirs}
@@ -81,7 +81,7 @@ def resolve(
     flowdistill resolve run
     flowdistill resolve run --page 1,3 --file 2
     """
-    from flowdistill.review.session import Session
+    from flowdistill.study.review.session import Session
 
     session = Session(run)
     conflicts = session.codings.conflicts()
@@ -128,8 +128,8 @@ def relink(
     flowdistill relink run /mnt/archive   the videos are now in this folder
     flowdistill relink run                they were renamed or compressed in place
     """
-    from flowdistill.fitting.relink import apply_relink, plan_relink
     from flowdistill.runs.options import absolute_path
+    from flowdistill.study.relink import apply_relink, plan_relink
     from pipeline_lib.utils.platforms import user_name
 
     matches = {}

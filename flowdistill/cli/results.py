@@ -15,7 +15,7 @@ from pipeline_lib.utils.errors import UserError
 if TYPE_CHECKING:
     import pandas as pd
 
-    from flowdistill.measures.study import StudyResults
+    from flowdistill.study.measures.results import StudyResults
 
 _option = partial(Option, rich_help_panel="Results of recordings (with --results)")
 
@@ -68,7 +68,7 @@ def _compact(table: "pd.DataFrame", is_binned: bool) -> "pd.DataFrame":
     """Fit the tidy table into a terminal by joining each measure with its interval and its verdict."""
     import pandas as pd
 
-    from flowdistill.measures.bouts import MEASURES
+    from flowdistill.study.measures.bouts import MEASURES
 
     compact = table.loc[:, : "bin_end" if is_binned else "label"]  # type: ignore[misc]
     compact = compact.loc[:, (compact != "").any()].copy()
@@ -87,8 +87,8 @@ def _compact(table: "pd.DataFrame", is_binned: bool) -> "pd.DataFrame":
 
 def show_results(results: "StudyResults | pd.DataFrame", output: Path | None, options: StudyOptions) -> None:
     """Write the selected part of the results to ``output``, or print it. The results of clips are a plain table."""
-    from flowdistill.measures.export import SUFFIXES, Selection, csv_text, export, select_table
-    from flowdistill.measures.study import StudyResults
+    from flowdistill.study.measures.export import SUFFIXES, Selection, csv_text, export, select_table
+    from flowdistill.study.measures.results import StudyResults
 
     if not isinstance(results, StudyResults):
         options.reject("a run of clips")

@@ -147,7 +147,7 @@ def encoder_code(name: str) -> str:
     The result is cached because a running process does not pick up later edits to that code.
     """
     own_module = [BUILTIN_ENCODERS[name].partition(":")[0]] if name in BUILTIN_ENCODERS else []
-    return digest(code_identity("embed", ["flowdistill.fitting.embed", *own_module]))
+    return digest(code_identity("embed", ["flowdistill.fitting.features.embed", *own_module]))
 
 
 def encoder_record(

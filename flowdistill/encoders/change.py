@@ -1,7 +1,7 @@
 """Count the pixels that change between the frames of a recording (the ``change`` encoder).
 
 This is the signal that ezTrack (Pennington et al. 2019) thresholds to score freezing.
-``fitting.thresholds`` does the same.
+``fitting.classifiers.thresholds`` does the same.
 """
 
 import torch

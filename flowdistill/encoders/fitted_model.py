@@ -1,11 +1,11 @@
 """Define the model that ``flowdistill fit`` trains: a weighted sum of heads on top of frozen encoders.
 
-The scores of a sample have shape (O, G, S); see ``fitting.targets`` for their axes. The weights file contains
+The scores of a sample have shape (O, G, S); see ``classifiers.targets`` for their axes. The weights file contains
 the following tensors, where NAME is a ``FeatureSpec.name``:
 
 - ``NAME.weight`` (O · G · S, D), which includes the fusion weights, and one ``bias`` (O, G, S).
 - ``NAME.frequencies`` for a head on random Fourier features.
-- ``NAME.trees.…``: the fields of ``fitting.trees.TreeArrays``, for a head of boosted trees.
+- ``NAME.trees.…``: the fields of ``fitting.classifiers.trees.TreeArrays``, for a head of boosted trees.
 - ``NAME.references`` and ``NAME.threshold`` for ``Familiarity``.
 - ``encoders.ENCODER.…``: the encoders that are saved with the model.
 - ``hmm.…``: the arguments of ``hmm.decode``, for a model of events.
@@ -81,7 +81,7 @@ class _LinearHead(nn.Module):
 
 
 class _TreeHead(nn.Module):
-    """Evaluates all trees at once, one level at a time. See ``fitting.trees.TreeArrays`` for the arguments."""
+    """Evaluates all trees at once, one level at a time. See ``classifiers.trees.TreeArrays`` for the arguments."""
 
     columns: Tensor
     thresholds: Tensor

@@ -12,10 +12,10 @@ from typing import Any
 import numpy as np
 
 from flowdistill.encoders.rows import StoredRows
-from flowdistill.frames.recording import Timing
+from flowdistill.frames.sliding_windows import Timing
 from flowdistill.runs.layout import RunLayout
 from flowdistill.runs.spec import EncoderRecord, FeatureRequest, FeatureSpec, FitSpec, Footage
-from flowdistill.study.observation import Observation
+from flowdistill.temporal.observation import Observation
 from pipeline_lib.artifacts.checksums import cached_file_digest
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.storage import as_path, is_remote

@@ -17,13 +17,13 @@ from pathlib import Path
 
 import pandas as pd
 
+from flowdistill.fitting.arguments import PendingSources, check_output
 from flowdistill.fitting.evaluation import FitEvaluation, read_results
-from flowdistill.fitting.extract import extract_features
+from flowdistill.fitting.features.extract import extract_features
 from flowdistill.fitting.history import activate, current_model, stale_export_warning
 from flowdistill.fitting.report import HELD_OUT, next_commands, results_text
 from flowdistill.fitting.result import DataWarning, FitResult
-from flowdistill.fitting.run import RunState, locked
-from flowdistill.fitting.sources import PendingSources, check_output
+from flowdistill.fitting.run_state import RunState, locked
 from flowdistill.fitting.status import FitStatus, write_status
 from flowdistill.fitting.train import train, training_key, with_encoders
 from flowdistill.labels.scan import Kind, read_dataset, with_edits

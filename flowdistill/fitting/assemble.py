@@ -8,11 +8,11 @@ import torch
 
 from flowdistill.encoders.base import Encoders, encoder_class
 from flowdistill.encoders.store import FeatureStore
-from flowdistill.fitting.calibration import FusionWeights
-from flowdistill.fitting.cross_validation import HeadKey, SplitModel
+from flowdistill.fitting.classifiers.calibration import FusionWeights
+from flowdistill.fitting.classifiers.cross_validation import HeadKey, SplitModel
+from flowdistill.fitting.classifiers.familiarity import fit_detectors
+from flowdistill.fitting.classifiers.targets import evenly_spaced
 from flowdistill.fitting.evaluation import FitEvaluation
-from flowdistill.fitting.familiarity import fit_detectors
-from flowdistill.fitting.targets import evenly_spaced
 from flowdistill.runs.spec import FeatureSpec, FitSpec, FusedConfig
 
 _MAX_TIMED_VIDEOS = 3000

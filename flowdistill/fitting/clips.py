@@ -12,13 +12,19 @@ from sklearn.preprocessing import MultiLabelBinarizer
 from sklearn.utils.class_weight import compute_sample_weight
 
 from flowdistill.encoders.store import FeatureStore
-from flowdistill.fitting import heads
 from flowdistill.fitting.assemble import Fitted, assemble_model
-from flowdistill.fitting.calibration import choose_thresholds
-from flowdistill.fitting.cross_validation import FeatureSource, SplitModel, cross_validate, group_folds, view_weights
+from flowdistill.fitting.classifiers import heads
+from flowdistill.fitting.classifiers.calibration import choose_thresholds
+from flowdistill.fitting.classifiers.cross_validation import (
+    FeatureSource,
+    SplitModel,
+    cross_validate,
+    group_folds,
+    view_weights,
+)
+from flowdistill.fitting.classifiers.targets import NO_FOLD, Split, Splits, Targets
 from flowdistill.fitting.evaluation import FitEvaluation
 from flowdistill.fitting.report import clips_report
-from flowdistill.fitting.targets import NO_FOLD, Split, Splits, Targets
 from flowdistill.runs.spec import FeatureSpec, FitSpec
 from pipeline_lib.artifacts.layout import MANIFEST
 from pipeline_lib.artifacts.tables import read_table

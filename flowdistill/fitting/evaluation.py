@@ -10,7 +10,7 @@ from typing import Any, Literal
 from pydantic import TypeAdapter
 
 from flowdistill.runs.layout import FUSION_RESULTS
-from flowdistill.study.agreement import Agreement
+from flowdistill.temporal.agreement_scores import Agreement
 from pipeline_lib.artifacts.provenance import check_companion
 
 

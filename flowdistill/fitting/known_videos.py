@@ -4,14 +4,14 @@ import logging
 from collections.abc import Mapping
 from pathlib import Path
 
-from flowdistill.labels.codings import REPLACED_ERROR
 from flowdistill.labels.listing import listed_recordings
 from flowdistill.labels.paths import shared_tail
-from flowdistill.labels.records import LENGTH_TOLERANCE_SECONDS
-from flowdistill.labels.store import CodingStore
 from flowdistill.runs.layout import RunLayout
 from flowdistill.runs.options import FitOptions, KnownVideo, LastFit, path_resolver, stored_path
 from flowdistill.runs.spec import FitSpec
+from flowdistill.study.codings.base import REPLACED_ERROR
+from flowdistill.study.codings.file_format import LENGTH_TOLERANCE_SECONDS
+from flowdistill.study.codings.store import CodingStore
 from pipeline_lib.artifacts.layout import MANIFEST
 from pipeline_lib.artifacts.tables import read_table
 from pipeline_lib.utils.errors import UserError, first_few

@@ -11,8 +11,8 @@ import numpy as np
 from flowdistill.fitting.evaluation import FitEvaluation
 from flowdistill.fitting.report import page_context
 from flowdistill.inference.timeline_files import ethogram
-from flowdistill.measures.study import StudyResults
-from flowdistill.study.segmentation import (
+from flowdistill.study.measures.results import StudyResults
+from flowdistill.temporal.segmentation import (
     OVERLAPS,
     Matches,
     edit_score,
@@ -20,7 +20,7 @@ from flowdistill.study.segmentation import (
     match_segments,
     segments,
 )
-from flowdistill.study.timeline import Timeline
+from flowdistill.temporal.timeline import Timeline
 from pipeline_lib.datasets.reserved_labels import BACKGROUND
 from pipeline_lib.metrics.intervals import bootstrap
 from pipeline_lib.report.plotting import svg

@@ -12,7 +12,7 @@ from flowdistill.encoders.base import encoder_record, limited_threads
 from flowdistill.fitting.assemble import Fitted
 from flowdistill.fitting.history import add_model, saved_models
 from flowdistill.fitting.report import evaluations
-from flowdistill.fitting.run import RunState
+from flowdistill.fitting.run_state import RunState
 from flowdistill.inference.encoder_plugins import load_encoder_plugins
 from flowdistill.runs.layout import FUSION, FUSION_PREDICTIONS, FUSION_REPORT, FUSION_RESULTS
 from flowdistill.runs.options import FitOptions, stored_path
@@ -158,7 +158,7 @@ def train(spec: FitSpec, reuse: bool = True) -> Path:
 
     # Only clips need scikit-learn, which takes over a second to import.
     if spec.window:
-        from flowdistill.fitting.timelines import fit_timelines as fit_model
+        from flowdistill.fitting.recordings.timelines import fit_timelines as fit_model
     else:
         from flowdistill.fitting.clips import fit_clips as fit_model
 

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import av
 
-from flowdistill.study.observation import Observation
+from flowdistill.temporal.observation import Observation
 from pipeline_lib.artifacts.atomic import write_bytes
 from pipeline_lib.artifacts.checksums import digest
 from pipeline_lib.artifacts.fingerprint import code_identity

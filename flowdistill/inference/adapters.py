@@ -27,10 +27,10 @@ from flowdistill.encoders.rows import Arrays, RowWriter, StoredRows, stack_rows
 from flowdistill.encoders.store import feature_attributes, find_features, observed_footage, read_timing
 from flowdistill.flow.in_memory import JpegFlow, memory_index
 from flowdistill.frames.in_memory import JpegVideo
-from flowdistill.frames.playlist import ObservationReader
+from flowdistill.frames.joined_files import ObservationReader
 from flowdistill.frames.reader import MAX_MISSING_FRACTION, missing_fraction, to_rgb
-from flowdistill.frames.recording import Timing, per_region, read_windows
 from flowdistill.frames.repeats import fill_repeats
+from flowdistill.frames.sliding_windows import Timing, per_region, read_windows
 from flowdistill.frames.views import (
     PAIR_SECONDS,
     PAIRS_PER_STEP,
@@ -45,9 +45,9 @@ from flowdistill.inference import hmm
 from flowdistill.inference.prediction import Prediction, video_probabilities
 from flowdistill.inference.video import Stream, boxes_of, newest, sliding_windows
 from flowdistill.runs.layout import RunLayout
-from flowdistill.study.events import Span
-from flowdistill.study.observation import Observation
-from flowdistill.study.timeline import Timeline, find_unfamiliar
+from flowdistill.temporal.events import Span
+from flowdistill.temporal.observation import Observation
+from flowdistill.temporal.timeline import Timeline, find_unfamiliar
 from pipeline_lib.artifacts.checksums import digest
 from pipeline_lib.config.data import FrameFormat
 from pipeline_lib.config.experiments import EvalConfig

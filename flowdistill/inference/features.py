@@ -21,7 +21,7 @@ from torch import Tensor
 
 from flowdistill.encoders.rows import RowWriter, StoredRows
 from flowdistill.frames.in_memory import FrameEncoder, JpegVideo, stored_fps
-from flowdistill.frames.recording import VideoReader
+from flowdistill.frames.sliding_windows import VideoReader
 from flowdistill.frames.views import STEPS_PER_WINDOW, View, sample_views, slide
 from flowdistill.inference.adapters import Adapter, ClipAdapter, EventAdapter
 from flowdistill.inference.predictor import Predictor

@@ -12,7 +12,7 @@ import torch
 
 from flowdistill.frames.durations import measure
 from flowdistill.frames.in_memory import JpegVideo, decode_file, encode_frames, probe_video, to_uint8
-from flowdistill.frames.recording import aspect_ratio, describe_missing
+from flowdistill.frames.sliding_windows import aspect_ratio, describe_missing
 from flowdistill.inference.adapters import Adapter
 from flowdistill.inference.export import LoadedWeights, export_model
 from flowdistill.inference.gradcam import GradCam, Over, grad_cam
@@ -30,9 +30,9 @@ from flowdistill.inference.video import (
     video_name,
     watch,
 )
-from flowdistill.study.observation import Observation, group_by_trial
-from flowdistill.study.regions import Region, make_region
-from flowdistill.study.timeline import Timeline
+from flowdistill.temporal.observation import Observation, group_by_trial
+from flowdistill.temporal.regions import Region, make_region
+from flowdistill.temporal.timeline import Timeline
 from pipeline_lib.tasks.flow_probe.scores import PredictedFlow
 from pipeline_lib.utils.errors import UserError
 

@@ -16,11 +16,11 @@ from markupsafe import Markup
 from PIL import Image, ImageDraw, ImageFont
 
 from flowdistill.frames.durations import measure
-from flowdistill.frames.playlist import ObservationReader
-from flowdistill.study.colors import PALETTE
-from flowdistill.study.events import Event
-from flowdistill.study.observation import Observation
-from flowdistill.study.timeline import Timeline
+from flowdistill.frames.joined_files import ObservationReader
+from flowdistill.temporal.colors import PALETTE
+from flowdistill.temporal.events import Event
+from flowdistill.temporal.observation import Observation
+from flowdistill.temporal.timeline import Timeline
 from pipeline_lib.artifacts.atomic import atomic_path
 from pipeline_lib.config.data import FrameFormat
 from pipeline_lib.datasets.reserved_labels import BACKGROUND

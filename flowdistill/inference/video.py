@@ -34,10 +34,10 @@ from flowdistill.frames.reader import (
     VideoError,
     intact_frames,
 )
-from flowdistill.frames.recording import VideoReader
+from flowdistill.frames.sliding_windows import VideoReader
 from flowdistill.frames.views import slide
 from flowdistill.inference.prediction import Prediction
-from flowdistill.study.regions import Region
+from flowdistill.temporal.regions import Region
 from pipeline_lib.config.data import FrameFormat
 from pipeline_lib.loading.sampling import DEFAULT_FPS
 from pipeline_lib.utils.errors import UserError

@@ -1,5 +1,5 @@
-"""Read a user's labels, study sheet and edits.
+"""Read a user's labels.
 
-Start with ``scan``, which detects how the labels are stored, and ``recordings``, which matches them to videos.
-``formats`` reads the files of annotation tools, and ``codings`` combines them with the work done on the page.
+Start with ``scan``, which detects how the labels are stored, and ``inventory``, which checks and splits the videos.
+``formats`` reads the files of annotation tools.
 """

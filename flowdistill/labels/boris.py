@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from flowdistill.study.events import Row, Span
+from flowdistill.temporal.events import Row, Span
 from pipeline_lib.datasets.annotation_files import CsvRow, csv_lines, parse_rows, read_header
 from pipeline_lib.datasets.label_tables import SPLIT_ROLES, select_columns
 from pipeline_lib.datasets.reserved_labels import ANNOTATED

@@ -11,7 +11,7 @@ from urllib.parse import unquote
 
 from flowdistill.labels import boris
 from flowdistill.labels.timed_tables import EMPTY_FILE, listing_row, read_timed_table
-from flowdistill.study.events import Row, Span
+from flowdistill.temporal.events import Row, Span
 from pipeline_lib.datasets.annotation_files import finite, read_text
 from pipeline_lib.datasets.class_map import ALL_CLASSES, ClassMap
 from pipeline_lib.datasets.label_tables import SPLIT_ROLES, select_columns, split_labels

@@ -12,16 +12,16 @@ from typing import NamedTuple
 
 import pyarrow as pa
 
-from flowdistill.labels.clip_codings import ClipCodings
 from flowdistill.labels.listing import RecordingListing, write_recordings
-from flowdistill.labels.old_log import convert_log
 from flowdistill.labels.paths import VideoIndex, path_parts
-from flowdistill.labels.recording_codings import RecordingCodings
-from flowdistill.labels.recordings import read_label_files
-from flowdistill.labels.records import CodedVideo
-from flowdistill.labels.store import CodingStore
 from flowdistill.runs.dataset import FitDataset
 from flowdistill.runs.layout import VIDEO_LIST
+from flowdistill.study.codings.clips import ClipCodings
+from flowdistill.study.codings.file_format import CodedVideo
+from flowdistill.study.codings.old_log import convert_log
+from flowdistill.study.codings.recordings import RecordingCodings
+from flowdistill.study.codings.store import CodingStore
+from flowdistill.study.label_files.reading import read_label_files
 from pipeline_lib.artifacts.checksums import write_checked_json
 from pipeline_lib.artifacts.layout import MANIFEST, SUMMARY
 from pipeline_lib.artifacts.tables import write_table

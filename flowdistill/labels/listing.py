@@ -10,12 +10,12 @@ from pydantic import TypeAdapter
 
 from flowdistill.labels.formats import read_rows
 from flowdistill.labels.paths import VideoIndex
-from flowdistill.labels.recording_codings import RecordingCodings
-from flowdistill.labels.recordings import find_file, read_label_files
-from flowdistill.labels.store import CodingStore
 from flowdistill.runs.dataset import FitDataset
 from flowdistill.runs.layout import EVENTS
-from flowdistill.study.events import Recording
+from flowdistill.study.codings.recordings import RecordingCodings
+from flowdistill.study.codings.store import CodingStore
+from flowdistill.study.label_files.reading import find_file, read_label_files
+from flowdistill.temporal.events import Recording
 from pipeline_lib.artifacts import tables
 from pipeline_lib.artifacts.layout import MANIFEST
 from pipeline_lib.datasets.annotation_files import CsvRow, all_sources, composed

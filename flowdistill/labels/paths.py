@@ -9,7 +9,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path, PurePosixPath, PureWindowsPath
 
 from flowdistill.runs.dataset import FitDataset
-from flowdistill.study.regions import Region, Regions
+from flowdistill.temporal.regions import Region, Regions
 from pipeline_lib.datasets.annotation_files import composed
 from pipeline_lib.datasets.matching import FileIndex, video_stem
 from pipeline_lib.utils.platforms import shell_command

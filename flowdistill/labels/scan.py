@@ -15,11 +15,11 @@ from flowdistill.labels import boris
 from flowdistill.labels.formats import TABLE_SUFFIXES, read_rows
 from flowdistill.labels.listing import listed_video
 from flowdistill.labels.paths import VideoIndex
-from flowdistill.labels.recordings import read_recordings
 from flowdistill.labels.timed_tables import video_beside
 from flowdistill.runs.dataset import FitDataset
 from flowdistill.runs.layout import RunLayout
-from flowdistill.study.events import Recording, is_multi_label, is_partly_scored, overlaps
+from flowdistill.study.label_files.reading import read_recordings
+from flowdistill.temporal.events import Recording, is_multi_label, is_partly_scored, overlaps
 from pipeline_lib.artifacts.layout import MANIFEST
 from pipeline_lib.artifacts.tables import read_table
 from pipeline_lib.datasets.annotation_files import (

@@ -12,7 +12,7 @@ from pathlib import Path
 from flowdistill.labels.hints import pieces_hints
 from flowdistill.labels.paths import VideoIndex
 from flowdistill.labels.scan import MIN_RECORDING_SECONDS, DatasetScan, label_files, typical_seconds
-from flowdistill.study.events import Recording, Span, subtract_spans, total_seconds
+from flowdistill.temporal.events import Recording, Span, subtract_spans, total_seconds
 from pipeline_lib.datasets.matching import UNKNOWN_FILES, FileIndex, match, unknown_files
 from pipeline_lib.datasets.reserved_labels import ANNOTATED, BACKGROUND
 from pipeline_lib.utils.errors import counted, first_few

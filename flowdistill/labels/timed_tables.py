@@ -12,7 +12,7 @@ from pathlib import Path
 
 import numpy as np
 
-from flowdistill.study.events import Row, Span
+from flowdistill.temporal.events import Row, Span
 from pipeline_lib.datasets.annotation_files import CsvRow, csv_rows, read_cells, read_header
 from pipeline_lib.datasets.class_map import ClassMap
 from pipeline_lib.datasets.label_tables import (

@@ -8,7 +8,7 @@ from pydantic import model_validator
 from flowdistill.runs.dataset import FitDataset
 from flowdistill.runs.layout import FUSION, VIDEO_LIST, RunLayout
 from flowdistill.runs.trust import check_links
-from flowdistill.study.agreement import Agreement
+from flowdistill.temporal.agreement_scores import Agreement
 from pipeline_lib.artifacts.checksums import digest
 from pipeline_lib.artifacts.provenance import read_metadata
 from pipeline_lib.config.base import Section
@@ -31,7 +31,7 @@ BUILTIN_ENCODERS = {
 }
 """The class of each encoder. They are imported by name, because planning must not import torch."""
 CHANGED_PIXELS = "change.counts"
-"""The name of the features that ``fitting.thresholds`` is applied to."""
+"""The name of the features that ``fitting.classifiers.thresholds`` is applied to."""
 BACKBONE_ALIASES = {
     "none": None,
     "vjepa2": "facebook/vjepa2-vitl-fpc16-256-ssv2@4aa02df83918538fc21cfaf576382fa20e489a80",

@@ -9,9 +9,9 @@ import pyarrow as pa
 import pyarrow.compute as pc
 from pydantic import TypeAdapter
 
-from flowdistill.study.events import Span
-from flowdistill.study.observation import Observation
-from flowdistill.study.timeline import Timeline
+from flowdistill.temporal.events import Span
+from flowdistill.temporal.observation import Observation
+from flowdistill.temporal.timeline import Timeline
 from pipeline_lib.artifacts.tables import read_table
 
 _ARRAYS = ["probabilities", "unfamiliar"]

@@ -1,5 +1,5 @@
-"""Define the data model of a study, without importing torch or a video decoder.
+"""Score recordings for a behavioral study: the sheet, codings, measures, the review page, merging and relinking.
 
-Start with ``observation``, the unit that gets scored, and ``events``, which holds hand-coded labels. ``timeline`` holds
-the predictions of a model, and ``segmentation`` compares two sequences of labels.
+``label_files`` reads the user's annotations, ``codings`` combines them with the work done in ``review``, and
+``measures`` computes the results.
 """

@@ -4,12 +4,12 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from flowdistill.measures.combine import Training
-from flowdistill.measures.ethogram import Ethogram, Track
-from flowdistill.study.events import Event, Recording, Span
-from flowdistill.study.observation import Observation
-from flowdistill.study.segmentation import segments
-from flowdistill.study.timeline import Timeline
+from flowdistill.study.measures.combine import Training
+from flowdistill.study.measures.ethogram import Ethogram, Track
+from flowdistill.temporal.events import Event, Recording, Span
+from flowdistill.temporal.observation import Observation
+from flowdistill.temporal.segmentation import segments
+from flowdistill.temporal.timeline import Timeline
 
 BOUTS = [Span(10, 14), Span(30, 36)]
 

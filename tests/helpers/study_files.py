@@ -9,7 +9,7 @@ from pathlib import Path
 import av
 import numpy as np
 
-from flowdistill.review.session import Session
+from flowdistill.study.review.session import Session
 
 SECONDS = 12
 Bout = tuple[str, float, float]

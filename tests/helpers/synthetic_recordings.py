@@ -14,9 +14,9 @@ from flowdistill.encoders.base import encoder_code
 from flowdistill.encoders.rows import RowWriter
 from flowdistill.encoders.store import feature_attributes
 from flowdistill.fitting.assemble import Fitted
-from flowdistill.fitting.run import infer_dataset, make_spec
-from flowdistill.fitting.timelines import fit_timelines
-from flowdistill.frames.recording import Timing
+from flowdistill.fitting.recordings.timelines import fit_timelines
+from flowdistill.fitting.run_state import infer_dataset, make_spec
+from flowdistill.frames.sliding_windows import Timing
 from flowdistill.runs.options import FitOptions
 from flowdistill.runs.spec import EncoderRecord, FeatureRequest, FeatureSpec, FitSpec, HeadOptions
 

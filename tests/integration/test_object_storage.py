@@ -19,7 +19,7 @@ import pytest
 import urllib3
 from s3_server import BUCKET, SECRET_KEY, S3Server
 
-from flowdistill.frames.recording import VideoReader
+from flowdistill.frames.sliding_windows import VideoReader
 from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.artifacts.progress import Progress
 from pipeline_lib.artifacts.tables import read_table

@@ -38,10 +38,12 @@ from small_fit import write_video
 from flowdistill import FitResult, RunFeatures, UserError, fit, load_model
 from flowdistill.__main__ import main
 from flowdistill.encoders import rows
-from flowdistill.fitting import api, embed, history, sources, timelines, train
-from flowdistill.review.session import Session
+from flowdistill.fitting import api, arguments, history, train
+from flowdistill.fitting.features import embed
+from flowdistill.fitting.recordings import timelines
 from flowdistill.runs.spec import encoder_names
-from flowdistill.study.regions import parse_regions
+from flowdistill.study.review.session import Session
+from flowdistill.temporal.regions import parse_regions
 from pipeline_lib.artifacts import atomic, fingerprint
 from pipeline_lib.artifacts.provenance import read_metadata
 
@@ -445,7 +447,7 @@ class Project(RuleBasedStateMachine):
         owner, name = {
             "features": (rows.RowWriter, "append"),
             "training": (api, "train"),
-            "saving": (sources, "write_options"),
+            "saving": (arguments, "write_options"),
             "publishing": (history, "publish"),
         }[step]
         original = getattr(owner, name)

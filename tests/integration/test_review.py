@@ -24,13 +24,13 @@ from small_fit import CLASSES, flowdistill, square_frames, write_video
 from flowdistill import fit, load_results
 from flowdistill.__main__ import main
 from flowdistill.fitting.evaluation import read_results
-from flowdistill.fitting.run import open_run
-from flowdistill.labels.edits import VideoKey
+from flowdistill.fitting.run_state import open_run
 from flowdistill.labels.listing import listed_recordings
-from flowdistill.labels.records import ClipRecord, CodedVideo
-from flowdistill.review.server import create_app
-from flowdistill.review.session import Session
-from flowdistill.review.videos import (
+from flowdistill.study.codings.edits import VideoKey
+from flowdistill.study.codings.file_format import ClipRecord, CodedVideo
+from flowdistill.study.review.server import create_app
+from flowdistill.study.review.session import Session
+from flowdistill.study.review.videos import (
     SAMPLE_RATE,
     Piece,
     ReviewVideo,
@@ -39,7 +39,7 @@ from flowdistill.review.videos import (
     preview,
     read_or_recall,
 )
-from flowdistill.study.events import Event
+from flowdistill.temporal.events import Event
 from pipeline_lib.datasets.label_tables import NO_CLASS
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.video.decode import DecodingOptions
@@ -740,7 +740,7 @@ def test_features_for_recordings_are_refused_on_clips(session: Session) -> None:
 def test_reopening_a_complete_run_reads_no_features_and_gives_no_warning(
     session: Session, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.delattr("flowdistill.review.clips.project")
+    monkeypatch.delattr("flowdistill.study.review.clips_view.project")
     assert Session(session.run).batch(5) == session.batch(5)
     assert not caplog.records
 

@@ -11,10 +11,10 @@ from review_page import open_page, press
 from small_fit import write_video
 from werkzeug.serving import make_server
 
-from flowdistill.fitting.run import RunState, infer_dataset, make_spec
-from flowdistill.review.server import create_app
-from flowdistill.review.session import Session
+from flowdistill.fitting.run_state import RunState, infer_dataset, make_spec
 from flowdistill.runs.options import FitOptions, write_options
+from flowdistill.study.review.server import create_app
+from flowdistill.study.review.session import Session
 
 pytestmark = pytest.mark.slow
 

@@ -9,10 +9,10 @@ import av
 import numpy as np
 import pytest
 
-from flowdistill.labels.edits import VideoKey
-from flowdistill.review.videos import SAMPLE_RATE, Piece, ReviewVideo, audio_preview, frame_times, preview
-from flowdistill.study.events import Recording
-from flowdistill.study.observation import Observation
+from flowdistill.study.codings.edits import VideoKey
+from flowdistill.study.review.videos import SAMPLE_RATE, Piece, ReviewVideo, audio_preview, frame_times, preview
+from flowdistill.temporal.events import Recording
+from flowdistill.temporal.observation import Observation
 from pipeline_lib.video.decode import DecodingOptions
 
 SOUND = np.random.default_rng(0).integers(-9999, 9999, 4 * SAMPLE_RATE, np.int16)

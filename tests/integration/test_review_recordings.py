@@ -20,9 +20,9 @@ import pytest
 
 from flowdistill import fit
 from flowdistill.fitting.status import FitStatus, write_status
-from flowdistill.review.server import create_app, serve
-from flowdistill.review.session import Session
 from flowdistill.runs.layout import RunLayout
+from flowdistill.study.review.server import create_app, serve
+from flowdistill.study.review.session import Session
 from pipeline_lib.utils.errors import FileInUseError, UserError
 
 SECONDS = {"a": 120, "b": 270, "held_out": 20, "same_rat": 20, "unlisted": 20}
@@ -242,7 +242,7 @@ def test_a_locked_file_has_its_own_status_so_that_the_page_can_retry(
     def refuse(path: Path, _content: bytes) -> None:
         raise FileInUseError(path)
 
-    monkeypatch.setattr("flowdistill.labels.store.write_bytes", refuse)
+    monkeypatch.setattr("flowdistill.study.codings.store.write_bytes", refuse)
     assert "codings" in client.edit("add", "a", "walk", 40, 45, status=423)
     assert not client.session.store.records
 

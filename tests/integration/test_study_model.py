@@ -29,12 +29,12 @@ from study_files import SECONDS, Bout, write_labels, write_recording
 
 from flowdistill import UserError
 from flowdistill.__main__ import main
-from flowdistill.fitting.run import RunState
-from flowdistill.fitting.sources import PendingSources
-from flowdistill.review.merge import merge_copy
-from flowdistill.review.session import Session
+from flowdistill.fitting.arguments import PendingSources
+from flowdistill.fitting.run_state import RunState
 from flowdistill.runs.spec import FitSpec
-from flowdistill.study.events import Recording
+from flowdistill.study.merge import merge_copy
+from flowdistill.study.review.session import Session
+from flowdistill.temporal.events import Recording
 from pipeline_lib.artifacts import atomic
 from pipeline_lib.artifacts.layout import MANIFEST
 from pipeline_lib.artifacts.tables import read_table

@@ -13,13 +13,13 @@ from study_files import code, coded_bouts, write_labels, write_recording
 
 from flowdistill import UserError, fit, load_results, read_observations
 from flowdistill.__main__ import main
-from flowdistill.fitting.run import open_run
-from flowdistill.labels.edits import to_csv
+from flowdistill.fitting.run_state import open_run
 from flowdistill.labels.file_order import natural_order, order_doubt
 from flowdistill.labels.listing import listed_recordings
-from flowdistill.labels.rewrite import rewrite_paths
 from flowdistill.labels.scan import scan_dataset
-from flowdistill.review.session import Session
+from flowdistill.study.codings.edits import to_csv
+from flowdistill.study.label_files.rewrite import rewrite_paths
+from flowdistill.study.review.session import Session
 from pipeline_lib.artifacts.layout import MANIFEST
 from pipeline_lib.artifacts.tables import read_table
 from pipeline_lib.video.content import hash_file

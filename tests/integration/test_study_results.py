@@ -15,9 +15,9 @@ from small_fit import write_video
 import flowdistill
 from flowdistill.__main__ import main
 from flowdistill.fitting.history import restore_model
-from flowdistill.measures.notes import OUTDATED_WARNING
-from flowdistill.review.server import create_app
-from flowdistill.review.session import Session
+from flowdistill.study.measures.notes import OUTDATED_WARNING
+from flowdistill.study.review.server import create_app
+from flowdistill.study.review.session import Session
 
 ONSETS = {"a": [2, 8, 13, 19, 25], "b": [3, 8, 14, 19, 25], "c": [2, 7, 14, 20, 25], "new": [7, 17]}
 BOUT_SECONDS = 3

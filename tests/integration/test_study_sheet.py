@@ -17,9 +17,9 @@ from small_fit import square_frames, write_video
 import flowdistill
 from flowdistill.__main__ import main
 from flowdistill.labels.scan import scan_dataset
-from flowdistill.review.server import create_app
-from flowdistill.review.session import Session
 from flowdistill.runs.trust import trust_file
+from flowdistill.study.review.server import create_app
+from flowdistill.study.review.session import Session
 
 pytestmark = pytest.mark.slow
 

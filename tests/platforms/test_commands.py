@@ -34,12 +34,12 @@ from tiny_backbones import tiny_backbone
 
 import flowdistill
 from flowdistill.__main__ import main
-from flowdistill.fitting.extract import MIN_WORK_PER_PROCESS
+from flowdistill.fitting.features.extract import MIN_WORK_PER_PROCESS
 from flowdistill.fitting.history import saved_models
 from flowdistill.fitting.status import read_status
-from flowdistill.review.server import create_app
-from flowdistill.review.session import Session
 from flowdistill.runs.options import read_options, write_options
+from flowdistill.study.review.server import create_app
+from flowdistill.study.review.session import Session
 
 pytestmark = [
     pytest.mark.slow,

@@ -15,7 +15,7 @@ from hostile_decoder import hostile_probe
 from small_fit import square_frames, write_video
 
 from flowdistill.__main__ import main
-from flowdistill.study.regions import names_video
+from flowdistill.temporal.regions import names_video
 from pipeline_lib.artifacts.atomic import write_bytes
 from pipeline_lib.artifacts.locks import LockHeldError, artifact_lock
 from pipeline_lib.datasets.matching import FileIndex

@@ -14,7 +14,7 @@ from small_fit import write_clips
 import flowdistill
 from flowdistill.__main__ import main
 from flowdistill.fitting.history import saved_models
-from flowdistill.review.session import Session
+from flowdistill.study.review.session import Session
 
 # This is the path of the launcher that wine.sh creates.
 WINE = os.environ.get("PIPELINE_WINE", "")

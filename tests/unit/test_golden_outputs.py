@@ -40,7 +40,7 @@ from synthetic_features import SyntheticFeatures, cross_validate, motion_spec
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 
 from flowdistill.fitting.clips import summarize
-from flowdistill.fitting.extract import extract_features
+from flowdistill.fitting.features.extract import extract_features
 from pipeline_lib.artifacts.fingerprint import read_lock
 from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.artifacts.tables import read_table

@@ -8,12 +8,12 @@ from scipy.spatial.distance import pdist
 from sklearn.decomposition import PCA
 from synthetic_features import SyntheticFeatures
 
-from flowdistill.review import selection
-from flowdistill.review.recordings import MIN_SPAN_SECONDS, WINDOWS_PER_SPAN, _priorities, rank_spans
-from flowdistill.review.selection import MIN_TYPICAL, TYPICAL_PER_CLASS, choose_batch
-from flowdistill.study.events import Event, Recording, Span
-from flowdistill.study.observation import Observation
-from flowdistill.study.timeline import Timeline
+from flowdistill.study.review import selection
+from flowdistill.study.review.recordings_view import MIN_SPAN_SECONDS, WINDOWS_PER_SPAN, _priorities, rank_spans
+from flowdistill.study.review.selection import MIN_TYPICAL, TYPICAL_PER_CLASS, choose_batch
+from flowdistill.temporal.events import Event, Recording, Span
+from flowdistill.temporal.observation import Observation
+from flowdistill.temporal.timeline import Timeline
 
 SCORES = np.array([[0.1, 0.9, 0.6, 0.2], [0.35, 0.05, 0.3, 0.1], [0.0, 0.05, 0.1, 0.2]])
 

@@ -9,8 +9,8 @@ from synthetic_features import SyntheticFeatures
 
 from flowdistill.encoders.fitted_model import Familiarity
 from flowdistill.encoders.scene import SceneEncoder
-from flowdistill.review.selection import PENALTY, leave_one_out, project
 from flowdistill.runs.spec import EncoderOptions, HeadOptions
+from flowdistill.study.review.selection import PENALTY, leave_one_out, project
 
 TARGETS = np.eye(2, dtype=bool)[[0] * 6 + [1] * 2]
 

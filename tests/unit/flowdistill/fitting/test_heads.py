@@ -12,10 +12,10 @@ from sklearn.utils.class_weight import compute_sample_weight
 from synthetic_features import SPEC, SyntheticFeatures, cross_validate, labeled_videos
 
 from flowdistill.encoders.fitted_model import FusedHeads
-from flowdistill.fitting import cross_validation, heads
-from flowdistill.fitting.calibration import Calibrator, choose_thresholds, fuse_heads
+from flowdistill.fitting.classifiers import cross_validation, heads
+from flowdistill.fitting.classifiers.calibration import Calibrator, choose_thresholds, fuse_heads
+from flowdistill.fitting.classifiers.targets import NO_FOLD, UNKNOWN
 from flowdistill.fitting.clips import ClipModels, predict_held_out, summarize
-from flowdistill.fitting.targets import NO_FOLD, UNKNOWN
 from flowdistill.runs.spec import FusedConfig, HeadOptions
 from pipeline_lib.utils.errors import TooFewLabels, UserError
 

@@ -12,17 +12,17 @@ import yaml
 from small_fit import write_clips, write_video
 
 from flowdistill import DataWarning, UserError, fit
+from flowdistill.fitting.arguments import PendingSources
 from flowdistill.fitting.known_videos import find_labels
-from flowdistill.fitting.relink import apply_relink, plan_relink
-from flowdistill.fitting.run import RunState, infer_dataset, is_up_to_date, open_run
-from flowdistill.fitting.sources import PendingSources
+from flowdistill.fitting.run_state import RunState, infer_dataset, is_up_to_date, open_run
 from flowdistill.fitting.status import read_status
 from flowdistill.labels.listing import listed_recordings
-from flowdistill.review.session import Session
 from flowdistill.runs.layout import RunLayout
 from flowdistill.runs.options import FitOptions, LastFit, read_options, write_options
 from flowdistill.runs.spec import HEADER, FitSpec
-from flowdistill.study.regions import parse_regions, read_regions, write_regions
+from flowdistill.study.relink import apply_relink, plan_relink
+from flowdistill.study.review.session import Session
+from flowdistill.temporal.regions import parse_regions, read_regions, write_regions
 from pipeline_lib.artifacts.atomic import write_bytes
 
 # These datasets are tiny on purpose.

@@ -12,12 +12,24 @@ from sklearn.metrics.pairwise import cosine_similarity, rbf_kernel
 from sklearn.model_selection import GroupKFold
 from synthetic_features import SPEC, SyntheticFeatures, labeled_videos
 
-from flowdistill.fitting import heads
-from flowdistill.fitting.calibration import DEFAULT_WEIGHT, Calibrator, FusionWeights, choose_thresholds, fuse_heads
+from flowdistill.fitting.classifiers import heads
+from flowdistill.fitting.classifiers.calibration import (
+    DEFAULT_WEIGHT,
+    Calibrator,
+    FusionWeights,
+    choose_thresholds,
+    fuse_heads,
+)
+from flowdistill.fitting.classifiers.cross_validation import (
+    HeadKey,
+    SplitModel,
+    cross_validate,
+    group_folds,
+    view_weights,
+)
+from flowdistill.fitting.classifiers.familiarity import fit_detectors, fit_neighbors
+from flowdistill.fitting.classifiers.targets import NO_FOLD, UNKNOWN, Split, Targets, evenly_spaced
 from flowdistill.fitting.clips import inner_folds, split_videos
-from flowdistill.fitting.cross_validation import HeadKey, SplitModel, cross_validate, group_folds, view_weights
-from flowdistill.fitting.familiarity import fit_detectors, fit_neighbors
-from flowdistill.fitting.targets import NO_FOLD, UNKNOWN, Split, Targets, evenly_spaced
 from flowdistill.runs.spec import HeadOptions
 from pipeline_lib.utils.errors import TooFewLabels
 

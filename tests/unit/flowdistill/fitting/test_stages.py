@@ -18,10 +18,11 @@ from synthetic_features import motion_spec
 from flowdistill import FitResult, RunFeatures, fit, load_model
 from flowdistill.encoders.rows import BLOCK_ROWS, RowWriter
 from flowdistill.encoders.store import FeatureStore
-from flowdistill.fitting import extract, history
-from flowdistill.fitting.embed import PREVIEW_FRAMES
+from flowdistill.fitting import history
 from flowdistill.fitting.evaluation import FitEvaluation, read_results
-from flowdistill.fitting.extract import extract_features, missing_batches, run_cluster_job
+from flowdistill.fitting.features import extract
+from flowdistill.fitting.features.embed import PREVIEW_FRAMES
+from flowdistill.fitting.features.extract import extract_features, missing_batches, run_cluster_job
 from flowdistill.fitting.report import (
     clips_report,
     describe_model,
@@ -33,11 +34,11 @@ from flowdistill.fitting.report import (
     table,
     write_held_out,
 )
-from flowdistill.fitting.run import infer_dataset, is_up_to_date, open_run
+from flowdistill.fitting.run_state import infer_dataset, is_up_to_date, open_run
 from flowdistill.fitting.status import clear_status, read_status
 from flowdistill.runs.options import FitOptions
 from flowdistill.runs.spec import FeatureRequest
-from flowdistill.study.agreement import Agreement
+from flowdistill.temporal.agreement_scores import Agreement
 from pipeline_lib.artifacts.checksums import write_checked_json
 from pipeline_lib.artifacts.layout import SUMMARY
 from pipeline_lib.artifacts.provenance import artifact_digest, read_metadata

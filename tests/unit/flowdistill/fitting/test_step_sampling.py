@@ -5,8 +5,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from flowdistill.fitting.cross_validation import MAX_CALIBRATION_SAMPLES
-from flowdistill.fitting.sampling import DEFAULT_STEPS, MAX_STEPS, NO_BOUT, calibration_weights, sample_steps
+from flowdistill.fitting.classifiers.cross_validation import MAX_CALIBRATION_SAMPLES
+from flowdistill.fitting.recordings.sampling import DEFAULT_STEPS, MAX_STEPS, NO_BOUT, calibration_weights, sample_steps
 
 
 def recording(seed: int, num_bouts: int, mean_length: float, mean_gap: float) -> tuple[np.ndarray, np.ndarray]:

@@ -13,15 +13,15 @@ from tiny_backbones import tiny_backbone
 from flowdistill import RunFeatures, UserError
 from flowdistill.encoders.appearance import AppearanceEncoder
 from flowdistill.encoders.store import FeatureStore
-from flowdistill.fitting import decoding
-from flowdistill.fitting.calibration import FusionWeights
-from flowdistill.fitting.cross_validation import cross_validate
-from flowdistill.fitting.decoding import choose_decoder
-from flowdistill.fitting.heads import Linear
-from flowdistill.fitting.run import RunState, unused_files
-from flowdistill.fitting.steps import GAP_STEPS, Steps, split_steps
-from flowdistill.fitting.targets import NO_FOLD, UNKNOWN, Targets
-from flowdistill.fitting.thresholds import Thresholds
+from flowdistill.fitting.classifiers.calibration import FusionWeights
+from flowdistill.fitting.classifiers.cross_validation import cross_validate
+from flowdistill.fitting.classifiers.heads import Linear
+from flowdistill.fitting.classifiers.targets import NO_FOLD, UNKNOWN, Targets
+from flowdistill.fitting.classifiers.thresholds import Thresholds
+from flowdistill.fitting.recordings import postprocessing
+from flowdistill.fitting.recordings.postprocessing import choose_decoder
+from flowdistill.fitting.recordings.steps import GAP_STEPS, Steps, split_steps
+from flowdistill.fitting.run_state import RunState, unused_files
 from flowdistill.inference import hmm
 from flowdistill.runs.options import FitOptions, write_options
 from flowdistill.runs.spec import EncoderOptions
@@ -270,13 +270,13 @@ def model(steps, spec):
 
 @pytest.fixture
 def small_grid(monkeypatch):
-    monkeypatch.setattr(decoding, "EVIDENCE_SCALES", (0.3,))
-    monkeypatch.setattr(decoding, "BACKGROUND_BIASES", (1.5,))
-    monkeypatch.setattr(decoding, "CLASS_BIASES", (0.0,))
+    monkeypatch.setattr(postprocessing, "EVIDENCE_SCALES", (0.3,))
+    monkeypatch.setattr(postprocessing, "BACKGROUND_BIASES", (1.5,))
+    monkeypatch.setattr(postprocessing, "CLASS_BIASES", (0.0,))
 
 
 def test_the_decoder_has_the_best_scale_and_counts_the_prior_once(steps, model, small_grid, monkeypatch):
-    monkeypatch.setattr(decoding, "EVIDENCE_SCALES", (0.001, 0.3, 0.002))
+    monkeypatch.setattr(postprocessing, "EVIDENCE_SCALES", (0.001, 0.3, 0.002))
     decoder = choose_decoder(steps, model, [FEATURE])
 
     rows = np.flatnonzero(model.split.held_out)
@@ -306,8 +306,8 @@ def test_the_saved_tensors_decode_like_the_decoder_and_missing_windows_do_not_vo
 
 
 def test_the_batched_search_equals_decoding_each_run_with_the_labels_of_the_other_folds(steps, model):
-    settings = [decoding._Setting(1.5, True, 0.03), decoding._Setting(0.5, False, 0.08)]
-    runs = list(decoding._decode_inner_folds(steps, model, model.fusion(), settings))
+    settings = [postprocessing._Setting(1.5, True, 0.03), postprocessing._Setting(0.5, False, 0.08)]
+    runs = list(postprocessing._decode_inner_folds(steps, model, model.fusion(), settings))
     assert sorted(np.concatenate([rows for rows, _ in runs])) == list(np.flatnonzero(model.split.train))
 
     for rows, probabilities in runs:
@@ -320,15 +320,15 @@ def test_the_batched_search_equals_decoding_each_run_with_the_labels_of_the_othe
 
 @pytest.mark.parametrize("error", [-1, 1])
 def test_each_class_gets_an_offset_that_corrects_its_total_duration(error, steps, model, monkeypatch):
-    monkeypatch.setattr(decoding, "MIN_BIAS_BOUTS", 1)
+    monkeypatch.setattr(postprocessing, "MIN_BIAS_BOUTS", 1)
     # The evidence for a class rises and falls gradually, and is biased for the first class only.
     distances = np.column_stack([_signed_distance(column) for column in steps.pair_labels[:, 1].T.astype(bool)])
     logits = np.column_stack([np.zeros(len(distances)), (distances + [1.2 * error, 0]).repeat(hmm.PHASES, axis=1)])
     biased = copy.copy(model)
     biased.logits = lambda rows, fusion: logits[rows, None] + fusion.bias
 
-    setting = decoding._Setting(0.0, False, 20.0)
-    fusion = decoding._match_durations(steps, biased, FusionWeights({}, np.zeros((1, 7))), setting)
+    setting = postprocessing._Setting(0.0, False, 20.0)
+    fusion = postprocessing._match_durations(steps, biased, FusionWeights({}, np.zeros((1, 7))), setting)
     np.testing.assert_allclose(fusion.bias[0], [0, *[-error] * 3, 0, 0, 0], atol=0.01)
 
 
@@ -354,7 +354,7 @@ def test_thousands_of_bouts_all_have_weight_and_are_tuned_on_one_inner_fold(step
 
 def test_only_long_phases_get_a_minimum_duration():
     mean_durations = np.array([50, 1.2, 2.5, 3, 3.8, 40])
-    assert decoding._substates(np.diag(1 - 1 / mean_durations)[None], 3).tolist() == [[1, 1, 1, 2, 2, 3]]
+    assert postprocessing._substates(np.diag(1 - 1 / mean_durations)[None], 3).tolist() == [[1, 1, 1, 2, 2, 3]]
 
 
 @pytest.mark.parametrize(("heads", "threshold_weights"), [("good", [1, 0]), ("muted", [1, 1]), ("untested", [1, 0])])
@@ -365,7 +365,7 @@ def test_a_movement_threshold_must_beat_the_heads_but_a_stillness_threshold_need
     steps = copy.copy(steps)
     steps.changed_pixels = (4 + steps.pair_labels @ [[-3], [3]]).astype(np.float32)
     if heads == "muted":
-        monkeypatch.setattr(decoding, "EVIDENCE_SCALES", (0.001,))
+        monkeypatch.setattr(postprocessing, "EVIDENCE_SCALES", (0.001,))
     if heads == "untested":
         split = replace(model.split, inner_folds=np.full(360, NO_FOLD))
         model = cross_validate(steps.targets, [split], FeatureStore(spec))[split]
@@ -384,7 +384,7 @@ def test_the_baseline_keeps_the_strongest_class_unless_classes_overlap(multi_lab
     steps.multi_label = multi_label
     steps.changed_pixels = np.array([[[1.5, 1], [2.5, 1], [3, 4], [4, 3]]])
     above_two = Thresholds(Linear(np.eye(2), np.full(2, -2)), np.ones(2))
-    decoder = decoding.Decoder(FusionWeights({}, np.zeros((1, 7))), {}, False, above_two, np.zeros(2))
+    decoder = postprocessing.Decoder(FusionWeights({}, np.zeros((1, 7))), {}, False, above_two, np.zeros(2))
     assert decoder.baseline(steps, np.arange(1)).tolist() == [
         [1, 0, 0],
         [0, 1, 0],

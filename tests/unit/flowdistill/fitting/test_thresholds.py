@@ -9,8 +9,8 @@ from sklearn.linear_model import LogisticRegression
 from sklearn.metrics import cohen_kappa_score
 
 from flowdistill.encoders.change import MEDIAN_LENGTHS, ChangeEncoder
-from flowdistill.fitting.familiarity import fit_radius
-from flowdistill.fitting.thresholds import fit_thresholds
+from flowdistill.fitting.classifiers.familiarity import fit_radius
+from flowdistill.fitting.classifiers.thresholds import fit_thresholds
 from flowdistill.frames.views import View, sliding_views
 from flowdistill.inference import hmm
 from flowdistill.runs.spec import EncoderOptions

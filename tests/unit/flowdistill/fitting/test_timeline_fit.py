@@ -12,19 +12,19 @@ from flowdistill.encoders import fitted_model
 from flowdistill.encoders.fitted_model import FusedModel
 from flowdistill.encoders.store import FeatureStore
 from flowdistill.fitting.assemble import Fitted
-from flowdistill.fitting.sampling import sample_steps
-from flowdistill.fitting.timelines import fit_timelines
+from flowdistill.fitting.recordings.sampling import sample_steps
+from flowdistill.fitting.recordings.timelines import fit_timelines
 from flowdistill.inference import hmm
-from flowdistill.labels.store import CodingStore
-from flowdistill.review.recordings import Recordings
-from flowdistill.study.colors import PALETTE
+from flowdistill.study.codings.store import CodingStore
+from flowdistill.study.review.recordings_view import Recordings
+from flowdistill.temporal.colors import PALETTE
 from pipeline_lib.artifacts import fingerprint
 
 
 @pytest.fixture
 def no_report(monkeypatch: pytest.MonkeyPatch) -> None:
     """Skip the report, because plotting dominates the run time of such a small fit."""
-    monkeypatch.setattr("flowdistill.fitting.timelines.timelines_report", lambda *_: "")
+    monkeypatch.setattr("flowdistill.fitting.recordings.timelines.timelines_report", lambda *_: "")
 
 
 @pytest.mark.slow

@@ -11,12 +11,12 @@ from scipy.optimize import linear_sum_assignment
 from flowdistill.fitting import timeline_report
 from flowdistill.fitting.report import table
 from flowdistill.fitting.timeline_report import HeldOutSpan, summarize
-from flowdistill.measures.agreement import Raters, compare_raters
-from flowdistill.measures.ethogram import Ethogram, RaterPair
-from flowdistill.measures.study import StudyResults
-from flowdistill.study.events import Span
-from flowdistill.study.segmentation import OVERLAPS, edit_score, match_points, segmental_f1, segments
-from flowdistill.study.timeline import Timeline
+from flowdistill.study.measures.ethogram import Ethogram, RaterPair
+from flowdistill.study.measures.rater_comparison import Raters, compare_raters
+from flowdistill.study.measures.results import StudyResults
+from flowdistill.temporal.events import Span
+from flowdistill.temporal.segmentation import OVERLAPS, edit_score, match_points, segmental_f1, segments
+from flowdistill.temporal.timeline import Timeline
 from pipeline_lib.artifacts.checksums import write_checked_json
 from pipeline_lib.artifacts.layout import SUMMARY
 from pipeline_lib.metrics.intervals import bootstrap

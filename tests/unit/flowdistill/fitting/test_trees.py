@@ -13,9 +13,9 @@ from small_fit import write_video
 
 import flowdistill
 from flowdistill.encoders.fitted_model import _TreeHead
-from flowdistill.fitting.targets import UNKNOWN
-from flowdistill.fitting.trees import fit_trees
-from flowdistill.study.segmentation import segmental_f1, segments
+from flowdistill.fitting.classifiers.targets import UNKNOWN
+from flowdistill.fitting.classifiers.trees import fit_trees
+from flowdistill.temporal.segmentation import segmental_f1, segments
 
 FPS = 15
 

@@ -7,9 +7,9 @@ import numpy as np
 import pytest
 from video_corpus import Video, corpus
 
-from flowdistill.frames.playlist import ObservationReader
+from flowdistill.frames.joined_files import ObservationReader
 from flowdistill.frames.reader import VideoError, open_video, to_rgb
-from flowdistill.frames.recording import VideoReader
+from flowdistill.frames.sliding_windows import VideoReader
 from pipeline_lib.config.data import FrameFormat
 from pipeline_lib.video.decode import DecodingOptions, decode_video
 from pipeline_lib.video.ffmpeg import ffmpeg_executable

@@ -18,7 +18,7 @@ from flowdistill.__main__ import main
 from flowdistill.encoders import rows
 from flowdistill.encoders.base import encoder_record
 from flowdistill.encoders.store import feature_attributes, observed_footage, stored_features
-from flowdistill.frames.recording import Timing
+from flowdistill.frames.sliding_windows import Timing
 from flowdistill.inference import adapters, features, hmm
 from flowdistill.inference.encoder_plugins import load_encoder_plugins
 from flowdistill.inference.fused_onnx import make_example

@@ -16,7 +16,7 @@ from tiny_backbones import tiny_backbone
 from flowdistill import UserError, load_model
 from flowdistill.__main__ import main
 from flowdistill.frames.in_memory import JpegVideo
-from flowdistill.frames.recording import VideoReader
+from flowdistill.frames.sliding_windows import VideoReader
 from flowdistill.inference.features import Extractor, WindowedModel, is_backbone, scan
 from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.config.data import FrameFormat

@@ -11,10 +11,10 @@ from small_fit import write_video
 
 from flowdistill.inference.timeline_files import write
 from flowdistill.labels.formats import read_rows
-from flowdistill.measures.bouts import measure_bouts
-from flowdistill.measures.ethogram import Ethogram
-from flowdistill.study.events import Span
-from flowdistill.study.timeline import Timeline
+from flowdistill.study.measures.bouts import measure_bouts
+from flowdistill.study.measures.ethogram import Ethogram
+from flowdistill.temporal.events import Span
+from flowdistill.temporal.timeline import Timeline
 from pipeline_lib.datasets.schema import LabelNotes
 
 EVENTS = [("a<b", 1.0, 2.0), ("rest", 2.0, 2.4), ("a<b", 2.4, 4.4)]

@@ -6,12 +6,12 @@ import numpy as np
 import pyarrow.parquet as pq
 import pytest
 
-from flowdistill.measures.bouts import measure_bouts
-from flowdistill.measures.ethogram import Ethogram
 from flowdistill.runs.timeline_table import read_timelines, timelines_table
-from flowdistill.study.events import Span
-from flowdistill.study.observation import Observation
-from flowdistill.study.timeline import Timeline, find_unfamiliar
+from flowdistill.study.measures.bouts import measure_bouts
+from flowdistill.study.measures.ethogram import Ethogram
+from flowdistill.temporal.events import Span
+from flowdistill.temporal.observation import Observation
+from flowdistill.temporal.timeline import Timeline, find_unfamiliar
 from pipeline_lib.artifacts.checksums import CorruptFileError
 from pipeline_lib.artifacts.tables import write_table
 

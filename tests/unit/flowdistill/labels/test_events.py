@@ -7,11 +7,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from flowdistill.labels.coders import number_coders, rows_by_coder
-from flowdistill.labels.pieces import join_rows
-from flowdistill.measures.bouts import measure_bouts
-from flowdistill.measures.ethogram import Ethogram
-from flowdistill.study.events import (
+from flowdistill.study.label_files.coders import number_coders, rows_by_coder
+from flowdistill.study.label_files.pieces import join_rows
+from flowdistill.study.measures.bouts import measure_bouts
+from flowdistill.study.measures.ethogram import Ethogram
+from flowdistill.temporal.events import (
     Coding,
     Event,
     Recording,
@@ -27,8 +27,8 @@ from flowdistill.study.events import (
     unassisted,
     widen_points,
 )
-from flowdistill.study.observation import Observation
-from flowdistill.study.timeline import Timeline
+from flowdistill.temporal.observation import Observation
+from flowdistill.temporal.timeline import Timeline
 from pipeline_lib.datasets.schema import LabelNotes
 
 SPANS = st.lists(

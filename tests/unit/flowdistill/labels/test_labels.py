@@ -16,17 +16,17 @@ from ffmpeg_command import ffmpeg
 from pympi.Elan import Eaf
 
 from flowdistill.__main__ import main
-from flowdistill.fitting.run import open_run
+from flowdistill.fitting.run_state import open_run
 from flowdistill.frames.reader import packet_timing
 from flowdistill.labels.formats import read_rows
 from flowdistill.labels.inventory import build_inventory
 from flowdistill.labels.listing import listed_recordings
-from flowdistill.labels.recordings import read_recordings
 from flowdistill.labels.scan import read_dataset, scan_dataset
 from flowdistill.labels.summary import describe_labels
 from flowdistill.runs.dataset import FitDataset
-from flowdistill.study.events import Event, Recording, known
-from flowdistill.study.regions import Region, parse_regions, write_regions
+from flowdistill.study.label_files.reading import read_recordings
+from flowdistill.temporal.events import Event, Recording, known
+from flowdistill.temporal.regions import Region, parse_regions, write_regions
 from pipeline_lib.datasets.schema import LabelNotes
 from pipeline_lib.manifest.summarize import read_findings
 from pipeline_lib.utils.errors import UserError

@@ -4,8 +4,8 @@ from pathlib import Path
 
 import pytest
 
-from flowdistill.study.events import Event, Recording, widen_points
-from flowdistill.study.observation import Observation
+from flowdistill.temporal.events import Event, Recording, widen_points
+from flowdistill.temporal.observation import Observation
 from pipeline_lib.datasets.annotation_files import CsvRow
 from pipeline_lib.datasets.class_map import ClassMap
 from pipeline_lib.datasets.label_tables import LabelTable, parse_span, parse_subset, split_labels

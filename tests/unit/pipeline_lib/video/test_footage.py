@@ -20,7 +20,7 @@ from flowdistill import Predictor
 from flowdistill.__main__ import main
 from flowdistill.flow.in_memory import JpegFlow, memory_index, read_video
 from flowdistill.frames.in_memory import JpegVideo, decode_file, encode_frames
-from flowdistill.frames.recording import VideoReader
+from flowdistill.frames.sliding_windows import VideoReader
 from flowdistill.inference.adapters import ClipAdapter
 from flowdistill.inference.video import open_stream, sliding_windows
 from pipeline_lib.artifacts.layout import Layout

@@ -1,0 +1,1 @@
+"""Train an event detector on long recordings. Start with ``timelines``."""

@@ -1,0 +1,244 @@
+"""Train and evaluate a model that finds events in recordings.
+
+Start at ``fit_timelines``. It builds the samples (``steps``), fits the heads of each split (``cross_validation``),
+chooses how to decode their scores (``postprocessing``), and scores the held-out predictions (``timeline_report``).
+"""
+
+import itertools
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from pathlib import Path
+from typing import NamedTuple
+
+import numpy as np
+import torch
+
+from flowdistill.encoders.fitted_model import Familiarity
+from flowdistill.encoders.store import FeatureStore
+from flowdistill.fitting.assemble import Fitted, assemble_model
+from flowdistill.fitting.classifiers import heads
+from flowdistill.fitting.classifiers.cross_validation import SplitModel, cross_validate, view_weights
+from flowdistill.fitting.classifiers.familiarity import fit_detectors
+from flowdistill.fitting.classifiers.targets import Split, Splits, evenly_spaced
+from flowdistill.fitting.recordings.postprocessing import Decoder, choose_decoder
+from flowdistill.fitting.recordings.steps import Steps, split_steps
+from flowdistill.fitting.report import training_of
+from flowdistill.fitting.timeline_report import HeldOutSpan, summarize, timelines_report
+from flowdistill.frames.views import PAIRS_PER_STEP
+from flowdistill.inference import hmm
+from flowdistill.labels.listing import listed_recordings
+from flowdistill.runs.options import stored_path
+from flowdistill.runs.spec import CHANGED_PIXELS, FitSpec
+from flowdistill.runs.timeline_table import timelines_table
+from flowdistill.study.measures.combine import SPLIT_BY_TIME, Training, combine_results
+from flowdistill.study.measures.ethogram import Ethogram
+from flowdistill.study.measures.results import StudyResults
+from flowdistill.temporal.events import (
+    Span,
+    active,
+    known,
+    unassisted,
+    widen_points,
+)
+from flowdistill.temporal.timeline import Timeline, find_unfamiliar
+from pipeline_lib.artifacts.progress import Progress
+from pipeline_lib.utils.errors import TooFewLabels
+
+_SCREENING_REFERENCES = 100
+
+
+class CrossValidation(NamedTuple):
+    """The model of each split, and the predictions for the steps that it holds out.
+
+    Attributes:
+        models: The heads of each split.
+        decoders: The decoder of each split.
+        timelines: The held-out predictions by recording id, with one row per frame pair.
+        baselines: The held-out predictions of the thresholds on changed pixels alone.
+    """
+
+    models: dict[Split, SplitModel]
+    decoders: dict[Split, Decoder]
+    timelines: dict[str, Timeline]
+    baselines: dict[str, Timeline]
+
+
+def _held_out_familiarity(model: SplitModel, decoder: Decoder, store: FeatureStore) -> np.ndarray:
+    """Compare the held-out steps of a split with its training steps. Return 1 if they are familiar, and else -1."""
+    rows = np.flatnonzero(model.split.held_out)
+    is_familiar = np.ones(len(rows), bool)
+    for feature, (references, threshold) in fit_detectors(model, decoder.fusion, store).items():
+        # Almost every step is close to one of a few references, and then need not be compared with the rest.
+        detectors = [
+            Familiarity(torch.from_numpy(subset), torch.tensor(threshold), feature.head)
+            for subset in (evenly_spaced(references, _SCREENING_REFERENCES), references)
+        ]
+        for block in heads.blocks(np.arange(len(rows))):
+            features = torch.from_numpy(store.features(feature.name, model.targets.ids, rows[block])).float()
+            is_doubtful = torch.ones(len(block), dtype=torch.bool)
+            for detector in detectors:
+                is_doubtful[is_doubtful.clone()] = detector(features[is_doubtful]) < 0
+            is_familiar[block] &= ~is_doubtful.numpy()
+    return np.where(is_familiar, 1.0, -1.0)
+
+
+def predict_held_out(steps: Steps, splits: Sequence[Split], store: FeatureStore) -> CrossValidation:
+    """Train a model for each split, and predict its held-out steps. All other steps get probabilities of 0.
+
+    Args:
+        steps: All steps and their labels.
+        splits: Splits whose held-out steps do not overlap.
+        store: The features of the steps.
+    """
+    models = cross_validate(steps.targets, splits, store, score_held_out=False)
+    decoders = {}
+    with Progress("decoders", len(models), "splits") as progress:
+        for split, model in models.items():
+            decoders[split] = choose_decoder(steps, model, store.specs.values())
+            progress.advance()
+
+    shape = (PAIRS_PER_STEP, len(steps.classes))
+    probabilities = np.zeros((len(steps.targets.states), *shape), np.float32)
+    baseline = np.zeros_like(probabilities)
+    familiarity = np.zeros(len(probabilities))
+    with Progress("predictions", sum(int(split.held_out.sum()) for split in splits), "windows") as progress:
+        for split, decoder in decoders.items():
+            for rows, decoded in decoder.decode(steps, models[split], steps.runs(split.held_out), store):
+                probabilities[rows] = decoded.reshape(-1, *shape)
+                baseline[rows] = decoder.baseline(steps, rows).reshape(-1, *shape)
+                progress.advance(len(rows))
+            if split.held_out.any():
+                familiarity[split.held_out] = _held_out_familiarity(models[split], decoder, store)
+    familiarity *= steps.is_observed
+
+    timelines = _timelines(steps, probabilities, familiarity)
+    return CrossValidation(models, decoders, timelines, _timelines(steps, baseline, familiarity))
+
+
+def _timelines(steps: Steps, probabilities: np.ndarray, familiarity: np.ndarray) -> dict[str, Timeline]:
+    """Cut the probabilities (N, 4, C) and the familiarity (N,) of all steps into a timeline for each recording."""
+    timelines = {}
+    for id, recording in steps.recordings.items():
+        timelines[id] = Timeline(
+            video=recording.file,
+            classes=steps.classes,
+            probabilities=probabilities[steps.rows[id]].reshape(-1, len(steps.classes)),
+            unfamiliar=find_unfamiliar(familiarity[steps.rows[id]]).repeat(PAIRS_PER_STEP),
+            fps=steps.fps * PAIRS_PER_STEP,
+            start=steps.timings[id].start,
+            multi_label=steps.multi_label,
+            point_classes=steps.point_classes,
+            colors=steps.colors,
+            region=recording.region.name if recording.region else "",
+            missing=tuple(itertools.starmap(Span, steps.timings[id].missing)),
+        )
+    return timelines
+
+
+def _comparisons(steps: Steps, splits: Splits, timelines: Mapping[str, Timeline]) -> list[HeldOutSpan]:
+    """Align the held-out predictions with the labels, frame by frame, for each hand-coded span."""
+    is_evaluated = np.any([split.held_out for split in splits.evaluated], axis=0) & steps.targets.is_labeled
+    comparisons = []
+    for id in steps.recordings:
+        if not is_evaluated[steps.rows[id]].any():
+            continue
+        recording = widen_points(unassisted(steps.originals[id]), hmm.PHASES / steps.fps)
+        timing = steps.timings[id]
+        predicted = timelines[id].resample(timing.fps, timing.duration)
+        truth = replace(
+            predicted, probabilities=active(recording.events, steps.classes, predicted.times), multi_label=True
+        )
+        for span in recording.annotated:
+            cropped = predicted.crop(span)
+            if len(cropped.probabilities):
+                is_known = known(recording, steps.classes, cropped.times)[:, 1:]
+                comparisons.append(
+                    HeldOutSpan(id, recording.group, cropped, truth.crop(span), is_known, steps.point_classes)
+                )
+
+    if not comparisons:
+        raise TooFewLabels(
+            "Accepted suggestions cannot be used to evaluate a model, and no held-out time was coded without them. "
+            "Code part of a recording by hand, and mark it as done."
+        )
+    return comparisons
+
+
+def _folds(steps: Steps, splits: Splits, is_split_by_time: bool) -> dict[str, int]:
+    """Return the index of the split that holds out each recording, by the recording's title."""
+    is_held_out = np.array([split.held_out for split in splits.all])
+    folds = {}
+    for id, recording in steps.recordings.items():
+        fold = int(is_held_out[:, steps.rows[id]].any(axis=1).argmax())
+        folds[recording.title] = SPLIT_BY_TIME if is_split_by_time and fold < len(splits.folds) else fold
+    return folds
+
+
+def _study_results(steps: Steps, timelines: Mapping[str, Timeline], training: Training, manifest: Path) -> StudyResults:
+    """Combine the labels with the held-out predictions, and compare the two."""
+    predictions: list[Ethogram | None] = []
+    for id, recording in steps.originals.items():
+        if id in timelines:
+            frames = timelines[id].resample(steps.timings[id].fps, steps.timings[id].duration)
+            predictions.append(Ethogram.from_timeline(frames, recording.observation))
+        else:
+            predictions.append(None)
+
+    # The groups that the data checks have assigned are guesses, which must not be reported as subjects.
+    recordings = list(listed_recordings(manifest, assign_groups=False).values())
+    # The colors list the user's classes in the order of the review page, including those without any event.
+    classes = list(dict.fromkeys([*recordings[0].colors, *steps.classes[1:]]))
+    study = combine_results(recordings, classes, predictions, training)
+    return replace(study, is_outdated=False)
+
+
+def fit_timelines(spec: FitSpec) -> Fitted:
+    """Train and evaluate an event detector on the cached features.
+
+    Args:
+        spec: The labeled videos and the encoders.
+    """
+    store = FeatureStore(spec)
+    steps = Steps(spec, store)
+    splits, is_split_by_time = split_steps(spec, steps)
+    models, decoders, timelines, baselines = predict_held_out(steps, splits.all, store)
+
+    decoder = decoders[splits.final]
+    extra = (store.specs[CHANGED_PIXELS],) if decoder.threshold_weights.any() else ()
+    thresholds = (0.5,) * len(steps.classes) if steps.multi_label else None
+    config, tensors = assemble_model(
+        spec, models[splits.final], decoder.fusion, store, steps.classes, thresholds, extra
+    )
+    config = config.model_copy(update={"point_classes": steps.point_classes, "colors": steps.colors})
+    tensors |= decoder.tensors()
+
+    comparisons = _comparisons(steps, splits, timelines)
+    trained_on = [one.title for id, one in steps.recordings.items() if splits.final.train[steps.rows[id]].any()]
+    results = replace(
+        summarize(comparisons, _comparisons(steps, splits, baselines)),
+        held_out=splits.held_out,
+        num_folds=len(splits.folds),
+        is_split_by_time=is_split_by_time and splits.held_out == "folds",
+        num_train=len(trained_on),
+        trained_on=trained_on,
+        folds=_folds(steps, splits, is_split_by_time),
+        classes=steps.classes,
+        backbone=spec.backbone,
+        rejected=store.rejected,
+        missing={id: timing.missing for id, timing in steps.timings.items() if timing.missing},
+        weights=view_weights(decoder.fusion, store.specs),
+        learns_order=decoder.learns_order,
+        threshold_weights=dict(zip(steps.classes[1:], decoder.threshold_weights.tolist(), strict=True)),
+    )
+    study = _study_results(steps, timelines, training_of(results), spec.manifest)
+    agreement = [one for one in study.agreements("predicted") if one.label in steps.classes]
+    results = replace(results, agreement=tuple(agreement))
+    config = config.model_copy(update={"agreement": results.agreement})
+    report = timelines_report(results, comparisons, study, spec.manifest)
+
+    stored = []
+    for id, timeline in timelines.items():
+        observation = steps.originals[id].observation
+        files = tuple(stored_path(file, spec.run) for file in observation.files)
+        stored.append(replace(timeline, observation=replace(observation, files=files)))
+    return Fitted(config, tensors, results, timelines_table(stored), report)

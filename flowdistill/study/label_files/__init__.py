@@ -1,0 +1,1 @@
+"""Turn time-stamped annotations and the study sheet into labeled recordings. Start with ``reading``."""
