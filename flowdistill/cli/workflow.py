@@ -155,7 +155,7 @@ def estimate(
     """Estimate the jobs, disk space and compute time of a target."""
     from flowdistill.workflow.terminal import find_profile
     from pipeline_lib.artifacts.checksums import read_checked_json
-    from pipeline_lib.orchestration.estimate import GPU_RANGE, Limits, workload
+    from pipeline_lib.orchestration.estimate import GPU_RANGE, Limits, assumed_durations, workload
     from pipeline_lib.orchestration.load_config import find_project
     from pipeline_lib.utils.text import text_table
 
@@ -194,6 +194,13 @@ def estimate(
     print(text_table(("stage", "name", "jobs", "GB", "CPU hours", "GPU hours", "days", "basis"), cells, left=(0, 1, 7)))
 
     print(f"\nDays assume {limits.about}. Stages run one after another, and the jobs within a stage run in parallel.")
+    for dataset, seconds in assumed_durations(plan, target).items():
+        print(
+            f"The length of the videos of {dataset} is not known, so this estimate assumes {seconds:g} s per video. "
+            "It uses the real length once the manifest has probed the videos."
+        )
+    if on_gpu and not hardware.cuda_graph:
+        print("Training is estimated in eager mode. `flowdistill doctor` tests whether hardware.cuda_graph is faster.")
     if on_gpu and measured["rates"]:
         print(f"GPU rates are those that `flowdistill doctor` measured with D3D and TV-L1 on {measured['gpu']}.")
     if on_gpu and bounds[0] != bounds[1]:

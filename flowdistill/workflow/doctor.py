@@ -2,6 +2,7 @@
 
 import itertools
 import logging
+import math
 import subprocess
 import sys
 import tempfile
@@ -31,7 +32,7 @@ from pipeline_lib.objectives.base import Outputs, TrainModule
 from pipeline_lib.objectives.distillation import DistillationObjective
 from pipeline_lib.orchestration.plan import Plan
 from pipeline_lib.report.paper_tables.complexity import count
-from pipeline_lib.training.cuda_graphs import CHECKED_STEPS, GraphedPass
+from pipeline_lib.training.cuda_graphs import CHECKED_STEPS, GraphedPass, GraphError
 from pipeline_lib.training.train import prepare_torch
 from pipeline_lib.utils.caches import python_environment
 from pipeline_lib.utils.device import choose_device
@@ -42,6 +43,8 @@ from pipeline_lib.video.ffmpeg import ffmpeg_version
 logger = logging.getLogger(__name__)
 
 NCCL_SECONDS = 180
+MIN_GRAPH_SPEEDUP = 1.05
+"""A smaller speedup is within the noise of the measurement, and not worth the memory of a CUDA graph."""
 
 
 class SkippedError(Exception):
@@ -57,6 +60,13 @@ def calls_per_second(function: Callable[[], object], seconds: float) -> float:
         function()
         calls += 1
     return calls / (time.perf_counter() - start)
+
+
+def graph_advice(speedup: float, is_enabled: bool) -> str:
+    """Recommend a value of ``hardware.cuda_graph``, given the ratio of the graph's throughput to that of eager mode."""
+    if speedup >= MIN_GRAPH_SPEEDUP:
+        return "Keep `hardware.cuda_graph: true`." if is_enabled else "Set `hardware.cuda_graph: true` to use it."
+    return "Set `hardware.cuda_graph: false`." if is_enabled else "Leave `hardware.cuda_graph` off."
 
 
 class Doctor:
@@ -78,8 +88,8 @@ class Doctor:
 
     def run(self) -> Iterator[tuple[str, Literal["ok", "skipped", "FAILED"], str]]:
         """Yield the name, outcome and finding of each check. A failure does not stop the others."""
-        local = (self.installation, self.driver, self.flow, self.raft, self.loader, self.training, self.nccl)
-        for check in (*local, self.collectives):
+        local = (self.installation, self.driver, self.flow, self.raft, self.loader, self.training, self.cuda_graph)
+        for check in (*local, self.nccl, self.collectives):
             try:
                 yield check.__name__, "ok", check()
             except SkippedError as reason:
@@ -145,33 +155,28 @@ class Doctor:
         self.rates["core_frames"] = 2 * self.recipe.sampling.num_frames * rate
         return f"{rate:.1f} clips/s of RGB and flow per core, without disk reads"
 
-    def training(self) -> str:
-        """Check a D3D step from a CUDA graph against eager mode, and time it. On a CPU, only run a small step."""
-        device = self.device
-        recipe = self.recipe
-        model = self.spec.model
-        prepare_torch(self.config.hardware, device)
+    @cached_property
+    def _distillation(self) -> tuple[TrainModule, Callable[[Outputs], Outputs]]:
+        """The D3D student, and the function that maps a batch to its losses."""
+        prepare_torch(self.config.hardware, self.device)
         student, teacher = (
-            to_device(TrainModule(build_network(model, 400, modality, recipe.dropout)), device)
+            to_device(TrainModule(build_network(self.spec.model, 400, modality, self.recipe.dropout)), self.device)
             for modality in ("rgb", "flow")
         )
         teacher.eval().requires_grad_(False)
         objective = DistillationObjective(self.spec.model_copy(update={"objective": Distillation()}))
 
         def forward(batch: Outputs) -> Outputs:
-            with autocast(device, recipe.precision):
+            with autocast(self.device, self.recipe.precision):
                 return objective.losses(student, batch | {"labels": batch["samples"] % 400}, teacher)
 
-        if device.type == "cpu":
-            small = [replace(self._clips.request(sample), num_frames=8, crop=32) for sample in range(2)]
-            loss = forward(to_model_input(self._clips.reader.read(small), device))["total"]
-            torch.autograd.backward(loss)
-            if not loss.isfinite():
-                raise UserError(f"the loss of a small batch is {loss}")
-            return "a small D3D training step runs on the CPU"
-        size = recipe.micro_batch_size or 1
-        graphed = GraphedPass(student, forward)
+        return student, forward
+
+    def _time_passes(self, run_pass: Callable[[Outputs, int], object]) -> tuple[float, float]:
+        """Return the clips/s and the TFLOP/s of ``run_pass(batch, step)``, a forward and backward pass of D3D."""
+        size = self.recipe.micro_batch_size or 1
         steps = itertools.count()
+        # The warm-up call covers all the steps in which a new graph is compared with eager mode.
         batches = []
         for first in range(0, size * CHECKED_STEPS, size):
             batch = self._clips.__getitems__(range(first, first + size))
@@ -179,14 +184,60 @@ class Doctor:
 
         def passes() -> None:
             for batch, step in zip(batches, steps, strict=False):
-                graphed(to_model_input(batch, device), 1.0, step, step)
+                run_pass(to_model_input(batch, self.device), step)
             torch.cuda.synchronize()
 
         rate = len(batches) * size * calls_per_second(passes, self.seconds)
-        clip = (recipe.sampling.num_frames, recipe.sampling.crop)
+
+        model = self.spec.model
+        clip = (self.recipe.sampling.num_frames, self.recipe.sampling.crop)
         rgb, flow = (count(model.name, *clip, in_channels=channels, options=model.options).gmacs for channels in (3, 2))
-        teraflops = self.rates["gpu_teraflops"] = 2e-3 * (3 * rgb + flow) * rate
-        return f"the CUDA graph matches eager mode; D3D trains at {rate:,.0f} clips/s per GPU ({teraflops:.0f} TFLOP/s)"
+        return rate, 2e-3 * (3 * rgb + flow) * rate
+
+    def training(self) -> str:
+        """Time D3D's forward and backward pass in eager mode. On a CPU, only run a small one."""
+        _, forward = self._distillation
+        losses = []
+
+        def run_pass(batch: Outputs, _step: int) -> None:
+            loss = forward(batch)["total"]
+            torch.autograd.backward(loss)
+            losses.append(loss.detach())
+
+        if self.device.type == "cpu":
+            small = [replace(self._clips.request(sample), num_frames=8, crop=32) for sample in range(2)]
+            run_pass(to_model_input(self._clips.reader.read(small), self.device), 0)
+            finding = "a small D3D training step runs on the CPU"
+        else:
+            rate, teraflops = self._time_passes(run_pass)
+            self.rates["gpu_teraflops"] = teraflops
+            finding = f"in eager mode, D3D trains at {rate:,.0f} clips/s per GPU ({teraflops:.0f} TFLOP/s)"
+        if not math.isfinite(losses[-1].item()):
+            raise UserError(f"the loss of a batch is {losses[-1].item()}")
+        return finding
+
+    def cuda_graph(self) -> str:
+        """Compare the losses, gradients and speed of a CUDA graph with eager mode, and recommend the faster one."""
+        if "gpu_teraflops" not in self.rates:
+            raise SkippedError("it needs a GPU that can train in eager mode")
+        is_enabled = self.config.hardware.cuda_graph
+        eager_teraflops = self.rates["gpu_teraflops"]
+
+        graphed = GraphedPass(*self._distillation)
+        try:
+            rate, teraflops = self._time_passes(lambda batch, step: graphed(batch, 1.0, step, step))
+        except GraphError as error:
+            # The trainer would fall back to eager mode too.
+            self.rates["graph_teraflops"] = eager_teraflops
+            message = f"a CUDA graph cannot be used here: {error}. {graph_advice(0.0, is_enabled)}"
+            raise (UserError(message) if is_enabled else SkippedError(message)) from error
+
+        self.rates["graph_teraflops"] = teraflops
+        speedup = teraflops / eager_teraflops
+        return (
+            f"a CUDA graph matches eager mode, and is {speedup:.2f} times as fast ({rate:,.0f} clips/s). "
+            f"{graph_advice(speedup, is_enabled)}"
+        )
 
     def nccl(self) -> str:
         """Check that the GPUs of this machine can communicate, with one process each, as in training."""

@@ -8,7 +8,7 @@ range otherwise.
 import math
 from collections import Counter
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cache
 from pathlib import Path
 from typing import Self
@@ -51,22 +51,28 @@ class Speeds:
     """The throughput of a machine with GPUs.
 
     Attributes:
-        gpu_teraflops: Achieved training TFLOP/s of one GPU (1 MAC = 2 FLOPs).
+        gpu_teraflops: Achieved training TFLOP/s of one GPU in eager mode (1 MAC = 2 FLOPs).
         gpu_pairs: TV-L1 throughput of one GPU, in 340×256 frame pairs per second.
         core_frames: RGB or flow frames that one loader worker decodes per second.
+        graph_teraflops: Achieved training TFLOP/s with ``hardware.cuda_graph``. None means the same as in eager mode.
     """
 
     gpu_teraflops: float
     gpu_pairs: float
     core_frames: float = math.inf
+    graph_teraflops: float | None = None
 
 
-GPU_RANGE = (Speeds(80.0, 1400.0, core_frames=3600.0), Speeds(30.0, 360.0, core_frames=1500.0))
+GPU_RANGE = (
+    Speeds(55.0, 1400.0, core_frames=3600.0, graph_teraflops=80.0),
+    Speeds(30.0, 360.0, core_frames=1500.0, graph_teraflops=30.0),
+)
 """An optimistic and a pessimistic throughput. The GPU figures come from a roofline model and were not measured.
 
 The first entry is an H100 that reaches 50% of the roofline for D3D and 70% for TV-L1. The second is an A100 that
-reaches 33% and 50%. S3D-G is limited by memory bandwidth, so both are far below the peak TFLOP/s. The data loader takes
-35 to 85 ms per clip of RGB and flow, depending on the CPU and on whether frames have to be resized.
+reaches 33% and 50%. S3D-G is limited by memory bandwidth, so both are far below the peak TFLOP/s. In eager mode, the
+host needs at least 54 ms to launch the kernels for 6 clips, which limits the H100 further. The data loader takes 35 to
+85 ms per clip of RGB and flow, depending on the CPU and on whether frames have to be resized.
 """
 
 
@@ -171,6 +177,21 @@ def frames_per_video(plan: Plan, dataset: str, frame_format: str) -> float:
     return min(seconds, config.max_seconds or math.inf) * _stored_fps(plan, dataset, frame_format)
 
 
+def _assumed_seconds(plan: Plan, dataset: str) -> float | None:
+    """Return the duration that is assumed for a dataset's videos, or None if their real duration is known."""
+    config = plan.configuration.datasets[dataset]
+    if config.synthetic is not None or dataset_size(plan, dataset).mean_seconds:
+        return None
+    return min(config.format_entry.seconds_per_video, config.max_seconds or math.inf)
+
+
+def assumed_durations(plan: Plan, target: str) -> dict[str, float]:
+    """Map each of a target's datasets whose video duration is unknown to the seconds that ``workload`` assumes."""
+    replicates = required_trainings(plan.replicates(*plan.experiments_of(target)))
+    durations = {replicate.shard_owner: _assumed_seconds(plan, replicate.shard_owner) for replicate in replicates}
+    return {dataset: seconds for dataset, seconds in durations.items() if seconds}
+
+
 def required_trainings(replicates: Iterable[Replicate]) -> list[Replicate]:
     """Return the replicates that ``replicates`` need, including themselves, in dependency order."""
     ordered: list[Replicate] = []
@@ -247,6 +268,8 @@ def _extraction(
     frames = size.videos * length
     hours = frames * scale / FRAMES_PER_CORE / 3600
     basis = f"{frames:,.0f} frames"
+    if seconds := _assumed_seconds(plan, dataset):
+        basis += f", assuming {seconds:g} s per video"
     stages = [StageCost("frames", label, shards, frames * gigabytes_per_image, hours, 0.0, basis, "extract_frames")]
 
     first_of_flow: dict[str, str] = {}
@@ -337,6 +360,12 @@ def _training(plan: Plan, replicate: Replicate, num_replicates: int, speeds: Spe
         stage.cpu_hours = (
             clips * recipe.sampling.num_frames * (has_rgb + replicate.reads_motion) / speeds.core_frames / 3600
         )
+    if speeds and speeds.graph_teraflops:
+        from pipeline_lib.training.train import is_capturable
+
+        if is_capturable(replicate.training):
+            speeds = replace(speeds, gpu_teraflops=speeds.graph_teraflops)
+            stage.basis += ", CUDA graph"
     return _with_hours(stage, gmacs * clips, speeds)
 
 

@@ -86,7 +86,9 @@ def specified(packed: PackedSet, objective: str = "classification", **recipe) ->
 
 
 def on_cuda(spec: TrainingSpec, **hardware) -> TrainingSpec:
-    return spec.model_copy(update={"hardware": spec.hardware.model_copy(update={"device": "cuda", **hardware})})
+    """Move a training to the GPU. It uses a CUDA graph unless a test says otherwise, which runs both code paths."""
+    hardware = {"device": "cuda", "cuda_graph": True} | hardware
+    return spec.model_copy(update={"hardware": spec.hardware.model_copy(update=hardware)})
 
 
 def losses(folder: Path) -> list[float]:
@@ -129,6 +131,14 @@ def test_distillation_is_captured_on_two_gpus(packed, tmp_path):
     for rank, result in enumerate(results):
         assert result["devices_used"] == 1 << rank and result["dtypes"] == {torch.bfloat16}
         assert result["captures"] == 1 and not result["warnings"]
+
+
+@pytest.mark.slow
+def test_training_is_eager_by_default(packed, tmp_path):
+    spec = specified(packed, steps=1)
+    spec = on_cuda(spec, cuda_graph=spec.hardware.cuda_graph)
+    (result,) = on_gpus(training, spec, packed.root, tmp_path, values=False)
+    assert result["captures"] == 0
 
 
 def logged_precision(*arguments) -> tuple[list[tuple[int, str]], set[torch.dtype]]:
@@ -268,7 +278,7 @@ def profiled(repository, packed, tmp_path, monkeypatch):
             recipe = spec.recipe.model_copy(update={"micro_batch_size": plan.micro_batch * world_size})
             spec = spec.model_copy(update={"recipe": recipe, "motion_kind": Motion(method="tvl1")})
         benchmark.write_teacher(spec, packed)
-        spec = benchmark.on_packed_set(spec, packed, 4, num_passes)
+        spec = benchmark.on_packed_set(spec, packed, 4, num_passes, cuda_graph=True)
         return on_gpus(benchmark.profile, spec, packed.root, tmp_path, world_size=world_size, values=False, **variables)
 
     return profile
@@ -534,7 +544,9 @@ def test_doctor_checks_two_gpus_and_writes_their_rates(repository, tmp_path):
     assert done.returncode == 0, done.stdout + done.stderr
     assert "refused: tvl1" in done.stdout and "× 2 rank(s) (cuda)" in done.stdout
     rates = json.loads((tmp_path / "speeds.json").read_text())["rates"]
-    assert set(rates) == {"gpu_pairs", "gpu_teraflops", "core_frames"} and all(rates.values())
+    assert set(rates) == {"gpu_pairs", "gpu_teraflops", "graph_teraflops", "core_frames"} and all(rates.values())
+    # The simulated GPU takes no time, so the graph saves nearly all of it.
+    assert rates["graph_teraflops"] > rates["gpu_teraflops"] and "Set `hardware.cuda_graph: true`" in done.stdout
 
 
 # This runs in every process of the command. Triton's interpreter would need minutes for tuning and the self-test.

@@ -17,6 +17,7 @@ from pipeline_lib.orchestration.estimate import (
     Limits,
     Speeds,
     StageCost,
+    assumed_durations,
     dataset_size,
     frames_per_video,
     required_trainings,
@@ -287,13 +288,27 @@ def test_gpu_hours_are_a_range_until_they_are_measured(
     monkeypatch.chdir(repository)
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "")
     settings = ["--set", "hardware.device=cuda"]
-    # These figures are quoted in docs/cluster-reference.md.
+    # These are the sums of the teacher's and the student's rows in docs/cluster.md.
+    assert training("gpu_hours") == pytest.approx([235, 430], rel=0.03)
+    settings += ["--set", "hardware.cuda_graph=true"]
     assert training("gpu_hours") == pytest.approx([160, 430], rel=0.03)
-    rates, settings = {"gpu_teraflops": 40.0, "core_frames": 2000.0}, []
+
+    rates = {"gpu_teraflops": 40.0, "graph_teraflops": 64.0, "core_frames": 2000.0}
     write_checked_json(load_plan(repository, [overlay]).layout.speeds(), {"gpu": "A GPU", "rates": rates})
+    assert training("gpu_hours") == pytest.approx([200, 200], rel=0.03)
+    settings = []
     assert training("gpu_hours") == pytest.approx([320, 320], rel=0.03)
     # The teacher loads one modality and the student both. With one core, data loading is the bottleneck.
     assert training("days") == pytest.approx([3 * 140_000 * 384 * 64 / 2000 / 86400] * 2)
+
+
+def test_a_video_length_is_assumed_only_until_the_manifest_has_one(repository: Path, overlay: Path) -> None:
+    plan = load_plan(repository, [overlay], requested=["d3d_k400", "demo_d3d"])
+    assert assumed_durations(plan, "d3d_k400") == {"kinetics400": 10.0}
+    assert assumed_durations(plan, "demo_d3d") == {}
+    summary = {"digest": "0" * 64, "classes": ["a"], "status": {"accepted": 1300}, "mean_seconds": 25.0}
+    write_checked_json(plan.layout.summary("kinetics400"), summary)
+    assert assumed_durations(plan, "d3d_k400") == {}
 
 
 def test_the_number_of_cores_must_be_positive(capsys: pytest.CaptureFixture[str]) -> None:
