@@ -195,8 +195,6 @@ class FusedModel:
     def __init__(
         self, config: FusedConfig, tensors: Mapping[str, Tensor], device: torch.device, backbone: str | None = None
     ) -> None:
-        if "thresholds.weight" in tensors and "thresholds.blend_weights" not in tensors:
-            raise UserError("This model was trained by an earlier version of flowdistill. Run `flowdistill fit` again.")
         self.config = config
         self.device = device
         self.heads = FusedHeads(config, tensors)

@@ -16,7 +16,7 @@ from flowdistill.encoders.backbones import pin_backbone
 from flowdistill.fitting.history import MODELS
 from flowdistill.fitting.known_videos import check_changes, find_labels, known_videos
 from flowdistill.fitting.report import HELD_OUT
-from flowdistill.fitting.run_state import RunState, convert_old_edits, infer_dataset, make_spec
+from flowdistill.fitting.run_state import RunState, infer_dataset, make_spec
 from flowdistill.runs import trust
 from flowdistill.runs.dataset import FitDataset
 from flowdistill.runs.layout import FUSION, FUSION_REPORT, RunLayout
@@ -251,10 +251,6 @@ class PendingSources:
                 stores the new options unless this is a ``dry_run``, so that ``resolve`` sees the same conflict.
         """
         try:
-            # An old log belongs to the labels that it was written for, if they can still be read.
-            with suppress(UserError):
-                convert_old_edits(self._run, self._stored or self.options)
-            convert_old_edits(self._run, self.options)
             dataset = infer_dataset(self._run, self.options)
             self._compare_with_last_fit(dataset)
             spec = make_spec(self._run, self.options, dataset, num_cores)

@@ -1,6 +1,5 @@
 """Define and read ``results.json``, which contains the held-out evaluation of a model from ``fit``."""
 
-import dataclasses
 import json
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
@@ -92,8 +91,6 @@ def read_results(model: Path) -> FitEvaluation:
     path = model.with_name(FUSION_RESULTS)
     content = path.read_bytes()
     check_companion(model, path, content)
-    # Saved models are never modified, so a run may hold results with fields that only an earlier version had.
-    names = {one.name for one in dataclasses.fields(FitEvaluation)}
-    fields = {name: value for name, value in json.loads(content).items() if name in names}
-    fields["agreement"] = TypeAdapter(tuple[Agreement, ...]).validate_python(fields.get("agreement", ()))
+    fields = json.loads(content)
+    fields["agreement"] = TypeAdapter(tuple[Agreement, ...]).validate_python(fields["agreement"])
     return FitEvaluation(**fields)

@@ -23,7 +23,6 @@ from flowdistill.runs.dataset import FitDataset
 from flowdistill.runs.layout import FUSION, RunLayout
 from flowdistill.runs.options import FitOptions, absolute_path, read_options
 from flowdistill.runs.spec import EncoderRecord, FeatureRequest, FitSpec, Footage
-from flowdistill.study.codings.old_log import needs_conversion
 from flowdistill.study.codings.store import CodingStore
 from flowdistill.temporal.regions import read_regions
 from pipeline_lib.artifacts.atomic import write_bytes
@@ -132,15 +131,6 @@ def infer_dataset(run: Path, options: FitOptions) -> FitDataset:
     return parsed(FitDataset, scan.dataset.model_dump() | settings, f"{RunLayout(run).config()}: dataset")
 
 
-def convert_old_edits(run: Path, options: FitOptions) -> None:
-    """Convert the ``edits.csv`` of a run from an earlier version, unless that has been done."""
-    layout = RunLayout(run)
-    if needs_conversion(layout.old_edit_log(), layout.codings()):
-        from flowdistill.labels.inventory import convert_edit_log
-
-        convert_edit_log(layout.old_edit_log(), infer_dataset(run, options), layout.probes(), cpu.cores())
-
-
 def make_spec(run: Path, options: FitOptions, dataset: FitDataset, num_cores: int) -> FitSpec:
     """Check and split the videos, and identify each by its content. The spec has no encoders yet.
 
@@ -223,7 +213,6 @@ def open_run(folder: str | Path) -> FitSpec:
     options = read_options(run)
     if options is None:
         raise UserError(f"{folder} is not an output folder of `fit`. Run `flowdistill fit VIDEOS -o {folder}` first.")
-    convert_old_edits(run, options)
     state = RunState.read(run)
     cached = state and _inside(run, options, state.spec)
     if state and cached and state.spec.run == run and cached.video_list.is_file():

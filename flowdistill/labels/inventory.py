@@ -18,10 +18,7 @@ from flowdistill.runs.dataset import FitDataset
 from flowdistill.runs.layout import VIDEO_LIST
 from flowdistill.study.codings.clips import ClipCodings
 from flowdistill.study.codings.file_format import CodedVideo
-from flowdistill.study.codings.old_log import convert_log
-from flowdistill.study.codings.recordings import RecordingCodings
 from flowdistill.study.codings.store import CodingStore
-from flowdistill.study.label_files.reading import read_label_files
 from pipeline_lib.artifacts.checksums import write_checked_json
 from pipeline_lib.artifacts.layout import MANIFEST, SUMMARY
 from pipeline_lib.artifacts.tables import write_table
@@ -133,16 +130,6 @@ def _probe_videos(dataset: FitDataset, probe_cache: Path, num_workers: int) -> _
     if dataset.filter.prefer_usable:
         videos = apply_filter(videos, dataset.filter, steps.rejection_reasons(videos, probes, dataset).keys())
     return _Probed(listing, videos, index, probed, probes, listed)
-
-
-def convert_edit_log(log: Path, dataset: FitDataset, probe_cache: Path, num_workers: int) -> None:
-    """Convert the edit log of an earlier version into records. See ``build_inventory`` for the other arguments."""
-    if dataset.window:
-        convert_log(log, RecordingCodings(CodingStore(dataset.codings), read_label_files(dataset)), {})
-        return
-    found = _probe_videos(dataset, probe_cache, num_workers)
-    aliases = {probe.content_digest: probe.sampled_digest for probe in found.probed.values() if probe.sampled_digest}
-    convert_log(log, found.clip_codings(dataset), aliases)
 
 
 def build_inventory(dataset: FitDataset, folder: Path, probe_cache: Path, num_workers: int) -> None:

@@ -34,10 +34,6 @@ class RunLayout:
         """Return the folder with the labels that were made in ``review``."""
         return self.run / "codings"
 
-    def old_edit_log(self) -> Path:
-        """Return the file in which earlier versions logged the edits that were made in ``review``."""
-        return self.run / "edits.csv"
-
     def regions(self) -> Path:
         """Return the default file of regions."""
         return self.run / "regions.csv"

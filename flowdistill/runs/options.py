@@ -4,7 +4,6 @@ The file holds only what the user chose. Everything else is inferred again by ev
 fresh one. Paths are absolute in memory and relative to the run on disk, so a project can be moved or copied.
 """
 
-import json
 import os
 import textwrap
 from collections.abc import Callable, Mapping
@@ -22,10 +21,12 @@ from pipeline_lib.artifacts.atomic import write_bytes
 from pipeline_lib.config.base import Section
 from pipeline_lib.config.merge import read_yaml
 from pipeline_lib.utils.errors import UserError, nearest
-from pipeline_lib.utils.platforms import relative_path
+from pipeline_lib.utils.platforms import relative_path, shell_command
 from pipeline_lib.utils.storage import as_path, is_remote
 
 EXCLUDE_FROM_FINGERPRINT = True
+
+LAST_COMMIT_WITH_EDIT_LOG = "d4a50b48"
 
 DATASET_KEYS = (
     "filter",
@@ -179,6 +180,19 @@ def path_resolver(run: Path) -> Callable[[str], str]:
     return resolve
 
 
+def refuse_edit_log(run: Path) -> None:
+    """Raise ``UserError`` if a run has hand coding in the ``edits.csv`` of a development version."""
+    log = run / "edits.csv"
+    if log.is_file() and log.stat().st_size:
+        export = shell_command(["flowdistill", "review", str(run), "-o", "labels.csv"])
+        refit = shell_command(["flowdistill", "fit", "labels.csv", "-o", str(run), "--force"])
+        raise UserError(
+            f"{log} holds labels in a format that is no longer read. Commit {LAST_COMMIT_WITH_EDIT_LOG} is the last "
+            f"one that converts it. Install that commit, and export your labels with `{export}`. Then move edits.csv "
+            f"and the folder codings out of the run, return to this version, and run `{refit}`."
+        )
+
+
 def read_options(run: Path) -> FitOptions | None:
     """Read the options of a run, with absolute paths. Return None if the folder is not a run."""
     return parse_options(run) if run_layout(run) else None
@@ -187,14 +201,8 @@ def read_options(run: Path) -> FitOptions | None:
 def parse_options(run: Path) -> FitOptions:
     """Read the options of a run without checking its links. Use ``read_options`` unless you write nothing."""
     layout = RunLayout(run.absolute())
+    refuse_edit_log(layout.run)
     values = read_yaml(layout.config())
-    if values.pop("renamed", None):
-        raise UserError(
-            f"{layout.config()}: a run no longer remembers renamed videos. Correct the paths in your label files as "
-            "the entry `renamed` says, and then delete that entry."
-        )
-    if "fusions" in values:
-        values = _from_workflow_config(run, values)
     return FitOptions.parse(values, f"{layout.config()}: ").map_paths(path_resolver(run))
 
 
@@ -206,43 +214,12 @@ def write_options(run: Path, options: FitOptions) -> None:
     previous = read_yaml(config) if config.is_file() else {}
     if previous == chosen:
         return
-    if "fusions" in previous:
-        write_bytes(config.with_suffix(".old.yaml"), config.read_bytes())
 
     paragraphs = [_PREAMBLE]
     for name, schema in FitOptions.model_json_schema()["properties"].items():
         entry = yaml.safe_dump({name: getattr(options, name)}, allow_unicode=True, width=10_000)
         paragraphs.append(f"# {schema['description']}\n{entry if name in chosen else textwrap.indent(entry, '# ')}")
     write_bytes(config, "\n".join(paragraphs).encode())
-
-
-def _from_workflow_config(run: Path, config: Mapping[str, Any]) -> dict[str, Any]:
-    """Convert the configuration of a run from the time when ``fit`` was a target of the Snakemake workflow."""
-    dataset = config["datasets"]["videos"]
-    model = config["fusions"]["model"]
-    labels = next(iter(dataset.get("annotations", {}).values()), dataset["videos"][0])
-    with suppress(FileNotFoundError):
-        labels = json.loads((run / ".options.json").read_bytes())["labels"]
-
-    def relocate(path: str) -> str:
-        # These runs stored absolute paths, and their project may have been moved since.
-        if is_remote(path) or (run / path).exists():
-            return path
-        parts = Path(path).parts
-        candidates = ("/".join(["..", *parts[first:]]) for first in range(1, len(parts)))
-        return next((candidate for candidate in candidates if (run / candidate).exists()), path)
-
-    values = {key: model[key] for key in ("encoders", "int8", "class_weights") if key in model}
-    values |= {key: dataset[key] for key in ("classes", "columns", "window") if key in dataset}
-    return values | {
-        "labels": relocate(labels),
-        "plugins": [relocate(source) for source in config.get("plugins", [])],
-        "kind": "recordings" if dataset.get("window") else "clips",
-        "folds": dataset["cross_validation"],
-        "backbone": model.get("backbone") or "none",
-        "short_side": config["frame_formats"]["decoded"]["short_side"],
-        "dataset": {key: dataset[key] for key in DATASET_KEYS if key in dataset},
-    }
 
 
 def own_files(run: Path, options: FitOptions) -> list[str]:
@@ -258,7 +235,7 @@ def annotation_files(run: Path) -> list[Path]:
         return []
     layout = RunLayout(run)
     files: list[str | Path] = [*own_files(run, options), layout.regions(), layout.sheet()]
-    files += [layout.old_edit_log(), *layout.codings().glob("*.json")]
+    files += layout.codings().glob("*.json")
     return [Path(file) for file in files if Path(file).is_file()]
 
 

@@ -3,8 +3,6 @@
 from pathlib import Path
 from typing import Any
 
-from pydantic import model_validator
-
 from flowdistill.runs.dataset import FitDataset
 from flowdistill.runs.layout import FUSION, VIDEO_LIST, RunLayout
 from flowdistill.runs.trust import check_links
@@ -281,14 +279,6 @@ class FusedConfig(Section):
     """Whether the model is an event detector, which was trained on recordings and scores sliding windows."""
     thresholds: tuple[float, ...] | None = None
     """The decision threshold of each class. None if the classes are mutually exclusive."""
-
-    @model_validator(mode="before")
-    @classmethod
-    def _drop_errors(cls, fields: Any) -> Any:
-        """Ignore the error estimates of format 3, whose verdicts were not trustworthy."""
-        return (
-            {name: value for name, value in fields.items() if name != "errors"} if isinstance(fields, dict) else fields
-        )
 
     @property
     def multi_label(self) -> bool:

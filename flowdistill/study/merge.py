@@ -3,7 +3,6 @@
 The other copy is only read. If there is a conflict that the user has not decided, nothing is changed.
 """
 
-import tempfile
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -13,14 +12,12 @@ from typing import Literal, NamedTuple, TypeVar
 
 from flowdistill.fitting.known_videos import has_same_length
 from flowdistill.fitting.run_state import open_run
-from flowdistill.labels.inventory import convert_edit_log
 from flowdistill.runs.layout import RunLayout
-from flowdistill.runs.options import LastFit, parse_options, path_resolver
+from flowdistill.runs.options import LastFit, parse_options, path_resolver, refuse_edit_log
 from flowdistill.study.cells import Cell, CellHistory, cell_keys, describe_regions, regions_key
 from flowdistill.study.codings.base import Codings, assign_styles
 from flowdistill.study.codings.edits import Edit, rename_labels
 from flowdistill.study.codings.file_format import CodedVideo, CodingRecord, Settings, VideoRecord
-from flowdistill.study.codings.old_log import needs_conversion
 from flowdistill.study.codings.reconcile import common_versions, describe_versions, reconcile, with_both_histories
 from flowdistill.study.codings.store import CodingStore
 from flowdistill.study.relink import Link, corrected_regions
@@ -58,18 +55,6 @@ class MergeReport:
         """Record a conflict, and return whether the user has chosen the other copy's version."""
         self.conflicts.append(description)
         return self.choices.get(len(self.conflicts)) == "theirs"
-
-
-def _read_other(session: Session, other: Path) -> CodingStore:
-    layout = RunLayout(other)
-    if not needs_conversion(layout.old_edit_log(), layout.codings()):
-        return CodingStore(layout.codings())
-    spec = open_run(session.run)
-    with tempfile.TemporaryDirectory() as folder:
-        codings = Path(folder, "codings")
-        dataset = spec.dataset.model_copy(update={"codings": str(codings)})
-        convert_edit_log(layout.old_edit_log(), dataset, spec.layout.probes(), num_workers=1)
-        return CodingStore(codings)
 
 
 def _align_classes(codings: Codings, other: CodingStore, report: MergeReport) -> dict[str, str]:
@@ -388,9 +373,10 @@ def merge_copy(
         UserError: If the other folder holds no work, or if the copies disagree about the classes.
     """
     layout = RunLayout(other.absolute())
-    if not any(path.exists() for path in (layout.config(), layout.codings(), layout.old_edit_log())):
+    refuse_edit_log(layout.run)
+    if not layout.config().exists() and not layout.codings().exists():
         raise UserError(f"{other} is not a copy of a run. Give the folder that contains `codings`.")
-    theirs = _read_other(session, layout.run)
+    theirs = CodingStore(layout.codings())
     kinds = {"recordings" if isinstance(record, CodingRecord) else "clips" for record in theirs.video_records}
     if kinds and session.labels.kind not in kinds:
         raise UserError(f"{other} is not a copy of this run, because it has labels of {kinds.pop()}.")

@@ -8,7 +8,6 @@ import re
 import secrets
 from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import datetime
 from fnmatch import fnmatchcase
@@ -16,7 +15,7 @@ from pathlib import Path, PurePosixPath
 from typing import NamedTuple
 
 from flowdistill.fitting.known_videos import find_labels, has_same_length
-from flowdistill.fitting.run_state import convert_old_edits, editable_files, infer_dataset, locked, rebuild_state
+from flowdistill.fitting.run_state import editable_files, infer_dataset, locked, rebuild_state
 from flowdistill.frames.durations import probe_durations
 from flowdistill.labels.paths import ends_alike, number_twins, path_parts, shared_tail
 from flowdistill.labels.scan import label_files
@@ -399,8 +398,6 @@ def plan_relink(
     options = read_options(run)
     if options is None:
         raise UserError(f"{run} is not an output folder of `fit`.")
-    with suppress(UserError):
-        convert_old_edits(run, options)
     known = _known(run, CodingStore(RunLayout(run).codings()))
     if not known:
         raise UserError(
@@ -502,7 +499,6 @@ def apply_relink(run: Path, plan: RelinkPlan, author: str = "") -> None:
                 write_bytes(layout.codings() / HISTORY / f"{prefix}-{number}-{path.name}", originals[path])
                 write_bytes(path, content)
             dataset = infer_dataset(run, plan.options)
-            convert_old_edits(run, plan.options)
             with store.transaction(author) as step:
                 _move_codings(store, plan, dataset.videos[0])
                 step.notes += [{"action": "relink", "change": line} for line in plan.describe().splitlines()]

@@ -17,12 +17,10 @@ from flowdistill.fitting.run_state import open_run
 from flowdistill.labels.file_order import natural_order, order_doubt
 from flowdistill.labels.listing import listed_recordings
 from flowdistill.labels.scan import scan_dataset
-from flowdistill.study.codings.edits import to_csv
 from flowdistill.study.label_files.rewrite import rewrite_paths
 from flowdistill.study.review.session import Session
 from pipeline_lib.artifacts.layout import MANIFEST
 from pipeline_lib.artifacts.tables import read_table
-from pipeline_lib.video.content import hash_file
 
 pytestmark = pytest.mark.filterwarnings("ignore::flowdistill.DataWarning")
 
@@ -199,7 +197,7 @@ def test_the_labels_of_clips_follow_converted_copies_and_a_conflict_with_a_dataf
 
 
 @pytest.mark.slow
-def test_a_merge_imports_classes_subjects_and_an_old_log_and_waits_for_conflicts_to_be_resolved(capsys) -> None:
+def test_a_merge_imports_classes_and_subjects_and_waits_for_conflicts_to_be_resolved(capsys) -> None:
     check(write_labels(Path("events.csv"), BOUTS))
     ann, ben = Session(Path("run")), Session(shutil.copytree(Path("run"), Path("ben")))
     ann.save([{"action": "rename", "label": "walk", "name": "amble"}])
@@ -223,13 +221,6 @@ def test_a_merge_imports_classes_subjects_and_an_old_log_and_waits_for_conflicts
     assert load_results("run").table()["subject"][0] == "rat1"
     [discarded] = Path("run/codings/history").glob("*.json")
     assert ["bout", "amble", 5, 6] in json.loads(discarded.read_text())["marks"]
-
-    Path("old").mkdir()
-    row = {"id": 1, "action": "add", "content": hash_file(Path("videos/b.mp4"), False), "label": "walk"}
-    Path("old/edits.csv").write_bytes(to_csv([*row, "start", "end"], [row | {"start": 9, "end": 10}]))
-    assert run("merge run old") == 0
-    assert coded_bouts("run")["b"] == [("amble", 5, 7), ("amble", 9, 10)]
-    assert [path.name for path in Path("old").iterdir()] == ["edits.csv"]
 
 
 @pytest.mark.slow

@@ -98,8 +98,6 @@ class Settings(_Record):
     training_coder: str | None = None
     copies: tuple[tuple[str, str], ...] = ()
     """The digests of each video before and after ``relink``. Only ``merge`` uses them, to match the codings."""
-    converted_log: str = ""
-    """The digest of the ``edits.csv`` that was converted."""
 
     @property
     def key(self) -> RecordKey:
@@ -113,7 +111,7 @@ class Settings(_Record):
 
     def emptied(self) -> Self:
         """Return a record that has the same effect as a missing one."""
-        return type(self)(copies=self.copies, converted_log=self.converted_log)
+        return type(self)(copies=self.copies)
 
 
 class ClipRecord(_Record):

@@ -1,6 +1,5 @@
 """Test how `fit` stores options, labels and regions, and which settings it infers again on every call."""
 
-import json
 import re
 import shutil
 from pathlib import Path
@@ -18,8 +17,8 @@ from flowdistill.fitting.run_state import RunState, infer_dataset, is_up_to_date
 from flowdistill.fitting.status import read_status
 from flowdistill.labels.listing import listed_recordings
 from flowdistill.runs.layout import RunLayout
-from flowdistill.runs.options import FitOptions, LastFit, read_options, write_options
-from flowdistill.runs.spec import HEADER, FitSpec
+from flowdistill.runs.options import LAST_COMMIT_WITH_EDIT_LOG, FitOptions, LastFit, read_options, write_options
+from flowdistill.runs.spec import FitSpec
 from flowdistill.study.relink import apply_relink, plan_relink
 from flowdistill.study.review.session import Session
 from flowdistill.temporal.regions import parse_regions, read_regions, write_regions
@@ -207,18 +206,12 @@ def test_a_list_with_absolute_paths_can_be_moved_with_its_clips() -> None:
     assert len(open_run("moved/run").footage) == 4
 
 
-def test_a_moved_run_of_an_earlier_version_keeps_its_labels_and_options() -> None:
-    config = {
-        "datasets": {"videos": {"format": "events", "videos": ["/old/clips"], "cross_validation": 4, "window": 1.0}},
-        "frame_formats": {"decoded": {"short_side": 720}},
-        "fusions": {"model": {"backbone": None, "class_weights": False}},
-    }
-    Path("run").mkdir()
-    Path("run/config.yaml").write_text(f"{HEADER}\n{yaml.safe_dump(config)}")
-    Path("run/.options.json").write_text(json.dumps({"labels": "/old/clips"}))
-    for spec in (open_run("run"), configure(), configure()):
-        assert (len(spec.footage), spec.window, spec.num_folds, spec.frame_format.short_side) == (4, 1, 4, 720)
-        assert not spec.class_weights
+def test_a_run_with_an_edit_log_is_refused_so_that_its_labels_are_not_lost() -> None:
+    configure("clips")
+    Path("run/edits.csv").write_text("id,action,content,label\n1,label,sampled-0,fall\n")
+    for command in (lambda: open_run("run"), configure):
+        with pytest.raises(UserError, match=LAST_COMMIT_WITH_EDIT_LOG):
+            command()
 
 
 def test_a_run_that_was_copied_without_its_videos_opens_from_its_cache() -> None:

@@ -12,9 +12,8 @@ from hypothesis import strategies as st
 from flowdistill.study.codings import store as store_module
 from flowdistill.study.codings.base import Codings
 from flowdistill.study.codings.clips import ClipCodings
-from flowdistill.study.codings.edits import Edit, to_csv
+from flowdistill.study.codings.edits import Edit
 from flowdistill.study.codings.file_format import CodedVideo
-from flowdistill.study.codings.old_log import LoggedEdit, convert_log, needs_conversion
 from flowdistill.study.codings.recordings import RecordingCodings
 from flowdistill.study.codings.store import CodingStore
 from flowdistill.temporal.events import Coding, Event, Recording, Span, VideoFile, scored_spans, unassisted
@@ -354,53 +353,3 @@ def test_a_label_stays_an_accepted_suggestion_until_it_changes(folder: Path, act
     save(codings, edit("label", "b", source="accepted"))
     save(codings, edit(action, label))
     assert codings.is_accepted(0) == stays
-
-
-def convert(codings: Codings, *rows: tuple) -> None:
-    """Convert a log with the columns below."""
-    log = codings.store.folder.with_name("edits.csv")
-    columns = ("id", "author", "action", "content", "label", "start", "end", "name")
-    content = to_csv(LoggedEdit.model_fields, [dict(zip(columns, row, strict=False)) for row in rows])
-    log.write_bytes(content)
-    assert needs_conversion(log, codings.store.folder)
-    convert_log(log, codings, {"whole": "x"})
-    assert log.read_bytes() == content and not needs_conversion(log, codings.store.folder)
-
-
-def test_converting_a_log_keeps_its_authors_and_inapplicable_edits(folder: Path) -> None:
-    codings = opened(folder, recording(start=5))
-    convert(
-        codings,
-        (1, "Ann", "add", "r", "walk", 30, 32),
-        (2, "Ann", "add", "r", "run", 0, 0.5),
-        (3, "Ann", "add", "gone", "walk", 1, 2),
-        (4, "Ann", "rename", "", "run", None, None, "trot"),
-        # This is the log of a second copy, whose ids repeat.
-        (1, "Ben", "add", "r", "walk", 40, 42),
-        (1, "Ben", "undo"),
-    )
-    assert codings.recording(0).events[-2:] == [Event("trot", 10, 12), Event("walk", 30, 32)]
-    assert {record.authors for record in codings.store.video_records} == {("Ann",)}
-    assert not codings.errors() and "gone" in codings.warnings()[0]
-
-    returned = opened(folder, recording(), recording([], files=["gone"]))
-    assert [one.events[0] for one in returned.recordings()] == [Event("trot", 0, 0.5), Event("walk", 1, 2)]
-
-
-@pytest.mark.parametrize("row", [("add", "r", "walk", 6.5, 8.9), ("delete", "r", "walk", 7.5, 9.5)])
-def test_a_log_that_no_longer_fits_the_label_file_becomes_a_conflict(folder: Path, row: tuple) -> None:
-    codings = opened(folder)
-    convert(codings, (1, "Ann", *row))
-    assert codings.conflicts()
-
-
-def test_a_log_that_renames_a_class_before_it_deletes_a_bout_is_not_a_conflict(folder: Path) -> None:
-    codings = opened(folder)
-    convert(codings, (1, "Ann", "rename", "", "walk", None, None, "amble"), (2, "Ann", "delete", "r", "amble", 1, 3))
-    assert not codings.conflicts()
-
-
-def test_a_log_of_clips_is_converted(folder: Path) -> None:
-    codings = clips(folder, x="a", y="a")
-    convert(codings, (1, "", "label", "whole", "b"), (2, "", "unlabel", "y"), (3, "", "label", "z", "a"))
-    assert [video.labels for video in clips(folder, x="a", y="a", z="").videos()] == [("b",), (), ("a",)]
