@@ -19,11 +19,11 @@ from typing import TYPE_CHECKING, Any
 from pipeline_lib import __version__ as __version__
 
 if TYPE_CHECKING:
+    from flowdistill.api.fit import fit
+    from flowdistill.api.run_features import RunFeatures
     from flowdistill.clip_dataset import ClipDataset
     from flowdistill.encoders.base import FrozenEncoder
     from flowdistill.encoders.registry import register_encoder
-    from flowdistill.fitting.api import fit
-    from flowdistill.fitting.features.run_features import RunFeatures
     from flowdistill.fitting.result import DataWarning, FitResult
     from flowdistill.flow.in_memory import compute_flow
     from flowdistill.frames.views import View
@@ -92,14 +92,14 @@ _MODULES = {
     "Prediction": "flowdistill.inference.prediction",
     "Predictor": "flowdistill.inference.predictor",
     "Region": "flowdistill.temporal.regions",
-    "RunFeatures": "flowdistill.fitting.features.run_features",
+    "RunFeatures": "flowdistill.api.run_features",
     "StudyResults": "flowdistill.study.measures.results",
     "UserError": "pipeline_lib.utils.errors",
     "Video": "pipeline_lib.plugins",
     "View": "flowdistill.frames.views",
     "compute_flow": "flowdistill.flow.in_memory",
     "create_model": "flowdistill.inference.load",
-    "fit": "flowdistill.fitting.api",
+    "fit": "flowdistill.api.fit",
     "list_models": "pipeline_lib.plugins",
     "load_model": "flowdistill.inference.load",
     "load_results": "flowdistill.study.review.results_view",

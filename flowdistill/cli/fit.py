@@ -95,7 +95,7 @@ def fit(
     flowdistill fit events.csv -o run   recordings with path,label,start,end
     flowdistill fit run --folds 5       refit, and change one option
     """
-    from flowdistill.fitting.api import fit
+    from flowdistill.api.fit import fit
 
     fit(
         labels,

@@ -37,8 +37,9 @@ from small_fit import write_video
 
 from flowdistill import FitResult, RunFeatures, UserError, fit, load_model
 from flowdistill.__main__ import main
+from flowdistill.api import fit as api
 from flowdistill.encoders import rows
-from flowdistill.fitting import api, arguments, history, train
+from flowdistill.fitting import arguments, history, train
 from flowdistill.fitting.features import embed
 from flowdistill.fitting.recordings import timelines
 from flowdistill.runs.spec import encoder_names
