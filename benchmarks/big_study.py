@@ -35,9 +35,9 @@ import psutil
 from common import emit, log
 
 import flowdistill
+from flowdistill.api.runs import open_run
 from flowdistill.encoders.rows import RowWriter, StoredRows, stack_rows
 from flowdistill.encoders.store import feature_attributes, find_features, read_timing
-from flowdistill.fitting.run_state import open_run
 from flowdistill.frames.views import STEPS_PER_WINDOW
 from flowdistill.runs.spec import FeatureRequest, FeatureSpec, FitSpec
 from flowdistill.study.review.session import Session

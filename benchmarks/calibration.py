@@ -26,7 +26,7 @@ from common import emit, log
 from raters import calibrate_raters
 
 from flowdistill import StudyResults, fit, load_results
-from flowdistill.fitting.run_state import open_run
+from flowdistill.api.runs import open_run
 from flowdistill.labels.listing import listed_recordings
 from flowdistill.runs.spec import FitSpec
 from flowdistill.study.measures.bouts import MEASURES

@@ -20,12 +20,12 @@ import numpy as np
 from common import emit, log
 from scipy.stats import sem
 
+from flowdistill.api.runs import open_run
 from flowdistill.encoders.store import FeatureStore
 from flowdistill.fitting.classifiers.cross_validation import cross_validate
 from flowdistill.fitting.clips import LabeledVideos, predict_held_out
 from flowdistill.fitting.recordings.steps import Steps, split_steps
 from flowdistill.fitting.recordings.timelines import predict_held_out as predict_timelines
-from flowdistill.fitting.run_state import open_run
 from flowdistill.runs.spec import FitSpec
 from flowdistill.study.review.recordings_view import rank_spans
 from flowdistill.study.review.selection import choose_batch, label_margins, leave_one_out, project

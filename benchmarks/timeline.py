@@ -35,16 +35,17 @@ from arenas import VARIANTS
 from common import emit, log
 from tcn import predict_held_out
 
+from flowdistill.api.runs import open_run
 from flowdistill.encoders.base import limited_threads
 from flowdistill.fitting.evaluation import read_results
 from flowdistill.fitting.history import current_model
 from flowdistill.fitting.recordings import sampling
 from flowdistill.fitting.recordings.timelines import fit_timelines
-from flowdistill.fitting.run_state import open_run
 from flowdistill.frames.sliding_windows import VideoReader
 from flowdistill.runs.layout import FUSION_PREDICTIONS, RunLayout
 from flowdistill.runs.options import path_resolver
 from flowdistill.runs.timeline_table import read_timelines
+from flowdistill.study.extension import StudyExtension
 from flowdistill.study.measures.icc import intraclass_correlation
 from flowdistill.temporal.events import Event, Span, active, merge_spans, subtract_spans
 from flowdistill.temporal.segmentation import OVERLAPS, edit_score, segmental_f1, segments
@@ -180,7 +181,7 @@ def learning_curve(run: Path, limits: Sequence[int]) -> dict[int, float]:
     scores = {}
     for limit in limits:
         with patch.object(sampling, "DEFAULT_STEPS", limit), limited_threads(1):
-            scores[limit] = round(100 * fit_timelines(open_run(run)).results.score, 1)
+            scores[limit] = round(100 * fit_timelines(open_run(run), StudyExtension()).results.score, 1)
     return scores
 
 

@@ -17,6 +17,7 @@ from pathlib import Path
 
 import pandas as pd
 
+from flowdistill.api.runs import load_extension
 from flowdistill.fitting.arguments import PendingSources, check_output
 from flowdistill.fitting.evaluation import FitEvaluation, read_results
 from flowdistill.fitting.features.extract import extract_features
@@ -27,6 +28,7 @@ from flowdistill.fitting.run_state import RunState, locked
 from flowdistill.fitting.status import FitStatus, write_status
 from flowdistill.fitting.train import train, training_key, with_encoders
 from flowdistill.labels.scan import Kind, read_dataset, with_edits
+from flowdistill.labels.source import LabelSource
 from flowdistill.labels.summary import describe_labels, label_warnings
 from flowdistill.runs.layout import FUSION, FUSION_REPORT, RunLayout
 from flowdistill.runs.options import FitOptions, absolute_path
@@ -146,9 +148,10 @@ def fit(
     # Feature files are named after their SHA-256, in subfolders of the run.
     check_path_length(run, reserve=115)
 
-    with _running(run), PendingSources(run, labels, given, _as_list(reset) or [], force) as sources:
+    extension = load_extension()
+    with _running(run), PendingSources(run, labels, given, _as_list(reset) or [], force, extension) as sources:
         spec = sources.check(num_cores, dry_run)
-        problems = _show_checks(spec, sources.options, show, in_full=dry_run or force)
+        problems = _show_checks(spec, sources.options, extension, show, in_full=dry_run or force)
         for problem in () if verbose else problems:
             warnings.warn(problem, DataWarning, stacklevel=2)
 
@@ -212,12 +215,14 @@ def _rejected(spec: FitSpec) -> dict[str, str]:
     return {row["id"]: row["reason"] for row in rows if row["reason"]} | spec.rejected
 
 
-def _show_checks(spec: FitSpec, options: FitOptions, show: Callable[[str], None], in_full: bool) -> list[str]:
+def _show_checks(
+    spec: FitSpec, options: FitOptions, source: LabelSource, show: Callable[[str], None], in_full: bool
+) -> list[str]:
     """Show how the labels were read and what the data checks found, and return all warnings.
 
     Unless ``in_full`` is set, a refit shows only the classes, warnings and findings that have changed.
     """
-    scan = read_dataset(spec.dataset)
+    scan = read_dataset(spec.dataset, source)
     if not scan.recordings and spec.layout.codings().exists():
         scan = with_edits(scan, spec.manifest)
     labels = describe_labels(scan, as_path(options.labels))
@@ -261,7 +266,7 @@ def _train_and_publish(
     previous = _current_results(run)
     write_status(run, FitStatus("training"))
     try:
-        weights = train(spec, reuse=not force)
+        weights = train(spec, sources.extension, reuse=not force)
     except TooFewLabels as error:
         needs = str(error)
         if previous and sources.replaces_labels:
@@ -272,7 +277,8 @@ def _train_and_publish(
         show(f"No new model yet: {needs}\nNext: {shell_command(['flowdistill', 'review', str(name)])}")
         return FitResult(run, needs=needs)
 
-    sources.commit(RunState(spec=spec, training_key=training_key(spec), model=file_digest(weights)))
+    key = training_key(spec, sources.extension)
+    sources.commit(RunState(spec=spec, training_key=key, model=file_digest(weights)))
     activate(name, weights)
     write_status(run, FitStatus("finished"))
 

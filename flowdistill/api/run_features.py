@@ -5,8 +5,8 @@ from pathlib import Path
 import numpy as np
 import pandas as pd
 
+from flowdistill.api.runs import open_run
 from flowdistill.encoders.store import FeatureStore
-from flowdistill.fitting.run_state import open_run
 from flowdistill.frames.reader import missing_fraction
 from flowdistill.frames.views import STEPS_PER_WINDOW, step_times
 from flowdistill.labels.listing import listed_recordings

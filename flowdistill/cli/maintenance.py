@@ -54,7 +54,7 @@ def check(
     from pipeline_lib.manifest.summarize import check_table
 
     if run_layout(folder):
-        from flowdistill.fitting.run_state import open_run
+        from flowdistill.api.runs import open_run
 
         folder = open_run(folder).manifest
     print(check_table(folder, reason, limit))
@@ -139,7 +139,8 @@ def gc(
 
 
 def _collect_run_garbage(run: Path, yes: bool) -> None:
-    from flowdistill.fitting.run_state import locked, open_run, unused_files
+    from flowdistill.api.runs import open_run
+    from flowdistill.fitting.run_state import locked, unused_files
 
     spec = open_run(run)
     with locked(spec.run):

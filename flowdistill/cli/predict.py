@@ -14,7 +14,7 @@ from typer import Argument, Option
 
 from flowdistill.cli import common
 from flowdistill.cli.results import print_warnings
-from flowdistill.temporal.observation import Observation, group_by_trial
+from flowdistill.temporal.observation import Observation, group_by_trial, whole_videos
 from flowdistill.temporal.regions import Region, Regions, parse_regions, read_regions, regions_for
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.storage import as_path
@@ -429,23 +429,26 @@ def _timeline_writers(
     return writers
 
 
-def _choose_sheet(run: Path, option: str | None, videos: Sequence[str]) -> "Sheet | str":
+def _choose_sheet(run: Path, option: str | None, videos: Sequence[str]) -> "Sheet | str | None":
     """Return the sheet given with ``--sheet``, or else the rows of the run's sheet that describe any of the videos."""
     from flowdistill.runs.layout import RunLayout
     from flowdistill.runs.options import read_options
-    from flowdistill.study.sheet import Sheet, read_sheet, rows_about
 
     if option == "none":
-        return Sheet(Path(), [], [])
+        return None
 
     options = read_options(run)
     path = Path(options.sheet) if options and options.sheet else RunLayout(run).sheet()
     if option and (not path.is_file() or Path(option).resolve() != path.resolve()):
         return option
+    if not path.is_file():
+        if options and options.sheet:
+            print(f"The run's sheet {path} is missing, so whole videos are scored.", file=sys.stderr)
+        return None
+
+    from flowdistill.study.sheet import read_sheet, rows_about
 
     sheet = read_sheet(path)
-    if options and options.sheet and not path.is_file():
-        print(f"The run's sheet {path} is missing, so whole videos are scored.", file=sys.stderr)
     if not options or not sheet.rows:
         return sheet
 
@@ -455,9 +458,13 @@ def _choose_sheet(run: Path, option: str | None, videos: Sequence[str]) -> "Shee
 
 def _choose_observations(run: Path, option: str | None, videos: Sequence[str], regions: Regions) -> list[Observation]:
     """Return the observations of the videos according to ``--sheet``, or else according to the run's sheet."""
-    from flowdistill.study.sheet import read_observations
+    sheet = _choose_sheet(run, option, videos)
+    if sheet is None:
+        observations = whole_videos(videos, regions)
+    else:
+        from flowdistill.study.sheet import read_observations
 
-    observations = read_observations(_choose_sheet(run, option, videos), videos, regions)
+        observations = read_observations(sheet, videos, regions)
     if not observations:
         raise UserError(f"The sheet {option} has no rows. Add one row per trial (docs/sheet.md).")
 

@@ -13,10 +13,12 @@ from typing import Any, Self
 import pandas as pd
 
 from flowdistill.encoders.backbones import pin_backbone
+from flowdistill.fitting.extension import Extension
 from flowdistill.fitting.history import MODELS
-from flowdistill.fitting.known_videos import check_changes, find_labels, known_videos
+from flowdistill.fitting.known_videos import find_labels, known_videos
 from flowdistill.fitting.report import HELD_OUT
 from flowdistill.fitting.run_state import RunState, infer_dataset, make_spec
+from flowdistill.labels.source import CONFLICT_CHECK, REPLACED_CHECK
 from flowdistill.runs import trust
 from flowdistill.runs.dataset import FitDataset
 from flowdistill.runs.layout import FUSION, FUSION_REPORT, RunLayout
@@ -31,7 +33,6 @@ from flowdistill.runs.options import (
     write_options,
 )
 from flowdistill.runs.spec import BACKBONE_ALIASES, HEADER, FitSpec, run_layout
-from flowdistill.study.codings.base import CONFLICT_CHECK, REPLACED_CHECK
 from flowdistill.temporal.regions import parse_regions, write_regions
 from pipeline_lib.artifacts.atomic import write_bytes
 from pipeline_lib.manifest.summarize import read_findings
@@ -112,6 +113,7 @@ class PendingSources:
         given: The other options of this call. None means that the stored value is used.
         reset: The names of stored options to forget.
         force: Whether an existing run may switch to a different source of labels.
+        extension: Supplies the labels, and checks the videos against them.
 
     Attributes:
         options: The merged options, with absolute paths.
@@ -120,9 +122,16 @@ class PendingSources:
     """
 
     def __init__(
-        self, run: Path, labels: str | Path | pd.DataFrame, given: Mapping[str, Any], reset: Sequence[str], force: bool
+        self,
+        run: Path,
+        labels: str | Path | pd.DataFrame,
+        given: Mapping[str, Any],
+        reset: Sequence[str],
+        force: bool,
+        extension: Extension,
     ) -> None:
         self._run = run
+        self.extension = extension
         self._layout = RunLayout(run)
         self._uncommitted_files: list[Path] = []
         self._videos: dict[str, KnownVideo] = {}
@@ -251,9 +260,9 @@ class PendingSources:
                 stores the new options unless this is a ``dry_run``, so that ``resolve`` sees the same conflict.
         """
         try:
-            dataset = infer_dataset(self._run, self.options)
+            dataset = infer_dataset(self._run, self.options, self.extension)
             self._compare_with_last_fit(dataset)
-            spec = make_spec(self._run, self.options, dataset, num_cores)
+            spec = make_spec(self._run, self.options, dataset, self.extension, num_cores)
         except UserError as error:
             if not self._are_videos_missing():
                 raise
@@ -263,7 +272,7 @@ class PendingSources:
             ) from None
         errors = {finding.check: finding.found for finding in read_findings(spec.manifest)}
         self._videos = known_videos(spec)
-        check_changes(self._run, self._videos)
+        self.extension.check_videos(self._run, self._videos)
         if REPLACED_CHECK in errors:
             raise UserError(errors[REPLACED_CHECK])
 
@@ -299,6 +308,7 @@ class PendingSources:
         missing = {path: one for path, one in before.items() if one.content not in contents}
         files = self._videos | {path: one for path, one in missing.items() if Path(path).stem not in stems}
         LastFit(folder=self._run.as_posix(), window=spec.window, label_files=label_files, files=files).write(self._run)
+        self.extension.remember_videos(self._run, self._videos)
         for file in filter(None, spec.dataset.annotations.values()) if self._names_labels else ():
             trust.trust_file(self._run, file)
         state.model_copy(update={"spec": spec}).write()

@@ -15,9 +15,7 @@ from markupsafe import Markup
 from flowdistill.fitting.evaluation import FitEvaluation, read_results
 from flowdistill.runs.layout import FUSION_PREDICTIONS, FUSION_REPORT
 from flowdistill.runs.options import path_resolver
-from flowdistill.study.measures.intervals import VERDICTS
-from flowdistill.study.measures.notes import list_measures
-from flowdistill.temporal.agreement_scores import Agreement
+from flowdistill.temporal.agreement_scores import VERDICTS, Agreement, list_measures
 from pipeline_lib.artifacts.atomic import atomic_path, write_bytes
 from pipeline_lib.artifacts.tables import read_table
 from pipeline_lib.manifest.summarize import findings_html, read_findings
@@ -30,7 +28,6 @@ from pipeline_lib.utils.text import data_url, load_template, text_table
 
 if TYPE_CHECKING:
     from flowdistill.encoders.store import FeatureStore
-    from flowdistill.study.measures.combine import Training
 
 DATA_FILES = ("report.html.j2", "../../pipeline_lib/report/base.html.j2", "../../pipeline_lib/report/page.css")
 
@@ -171,16 +168,6 @@ def describe_model(results: FitEvaluation) -> str:
         f"The model ({method}) was trained on labels from {counted(results.num_train, 'recording')}. "
         f"{protocol}, its segmental F1 score at an overlap of 0.5 was {results.score:.2f} "
         f"(95% CI {low:.2f} to {high:.2f})."
-    )
-
-
-def training_of(results: FitEvaluation) -> "Training":
-    """Extract what the results of a study need to know about the training of its model."""
-    # This module imports matplotlib, which is not needed for a clip classifier.
-    from flowdistill.study.measures.combine import Training
-
-    return Training(
-        results.folds, results.trained_on, results.is_split_by_time, describe_model(results), results.agreement
     )
 
 

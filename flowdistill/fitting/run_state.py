@@ -19,11 +19,11 @@ from pydantic import ValidationError
 from flowdistill.encoders.store import clip_footage, observed_footage
 from flowdistill.labels.listing import listed_recordings
 from flowdistill.labels.scan import scan_dataset
+from flowdistill.labels.source import LabelSource
 from flowdistill.runs.dataset import FitDataset
 from flowdistill.runs.layout import FUSION, RunLayout
 from flowdistill.runs.options import FitOptions, absolute_path, read_options
 from flowdistill.runs.spec import EncoderRecord, FeatureRequest, FitSpec, Footage
-from flowdistill.study.codings.store import CodingStore
 from flowdistill.temporal.regions import read_regions
 from pipeline_lib.artifacts.atomic import write_bytes
 from pipeline_lib.artifacts.checksums import digest, file_digest
@@ -88,14 +88,13 @@ def editable_files(run: Path, options: FitOptions, has_recordings: bool) -> dict
     return files
 
 
-def _labels_digest(dataset: FitDataset, store: CodingStore | None = None) -> str:
-    """Digest everything that the labels are read from. ``store`` saves reading the run's codings again."""
+def _labels_digest(dataset: FitDataset, source: LabelSource) -> str:
+    """Digest everything that the labels are read from."""
     paths = [as_path(path) for path in [*dataset.annotations.values(), dataset.regions, dataset.sheet] if path]
-    store = store or CodingStore(dataset.codings)
-    return digest([store.digest, *(path.is_file() and file_digest(path) for path in paths)])
+    return digest([source.edits_digest(dataset), *(path.is_file() and file_digest(path) for path in paths)])
 
 
-def infer_dataset(run: Path, options: FitOptions) -> FitDataset:
+def infer_dataset(run: Path, options: FitOptions, source: LabelSource) -> FitDataset:
     """Infer the format, the video folders, the window and the number of folds from the current labels."""
     for name, path in options.model_dump(include={"regions", "sheet", "videos"}, exclude_none=True).items():
         if not as_path(path).exists():
@@ -113,6 +112,7 @@ def infer_dataset(run: Path, options: FitOptions) -> FitDataset:
         sheet=existing.get("sheet"),
         videos=options.videos,
         codings=files["codings"],
+        source=source,
     )
     if options.window and not scan.recordings:
         raise UserError("--window applies to recordings, but these videos are read as clips. Pass `--reset window`.")
@@ -131,7 +131,7 @@ def infer_dataset(run: Path, options: FitOptions) -> FitDataset:
     return parsed(FitDataset, scan.dataset.model_dump() | settings, f"{RunLayout(run).config()}: dataset")
 
 
-def make_spec(run: Path, options: FitOptions, dataset: FitDataset, num_cores: int) -> FitSpec:
+def make_spec(run: Path, options: FitOptions, dataset: FitDataset, source: LabelSource, num_cores: int) -> FitSpec:
     """Check and split the videos, and identify each by its content. The spec has no encoders yet.
 
     The manifest is written to a new folder, so that the folds never depend on an earlier fit and a failed fit does not
@@ -141,6 +141,7 @@ def make_spec(run: Path, options: FitOptions, dataset: FitDataset, num_cores: in
         run: The absolute path of the run.
         options: The options of this fit.
         dataset: The result of ``infer_dataset``.
+        source: Supplies the labels.
         num_cores: The number of processes that probe videos.
     """
     # The data checks are slow to import, and opening a run seldom needs them.
@@ -155,12 +156,12 @@ def make_spec(run: Path, options: FitOptions, dataset: FitDataset, num_cores: in
         dataset=dataset,
         manifest=layout.manifests() / secrets.token_hex(4),
         # The labels are hashed before they are read, so that an edit during the fit marks the model as outdated.
-        labels_digest=_labels_digest(dataset),
+        labels_digest=_labels_digest(dataset, source),
         frame_format=FrameFormat(short_side=short_side, fps=30, jpeg_quality=100),
         class_weights=options.class_weights,
     )
     try:
-        build_inventory(dataset, spec.manifest, layout.probes(), num_cores)
+        build_inventory(dataset, spec.manifest, layout.probes(), num_cores, source)
     except UserError as error:
         error.args = (str(error).replace(f"datasets.{DATASET_NAME}.", "dataset."),)
         raise
@@ -191,9 +192,9 @@ def _inside(run: Path, options: FitOptions, spec: FitSpec) -> FitSpec:
     return spec.model_copy(update={"run": run, "manifest": manifest, "dataset": dataset})
 
 
-def rebuild_state(run: Path, options: FitOptions) -> RunState:
+def rebuild_state(run: Path, options: FitOptions, source: LabelSource) -> RunState:
     """Read the labels and videos again, and keep what the cached state says about the latest fit."""
-    spec = make_spec(run, options, infer_dataset(run, options), cpu.cores())
+    spec = make_spec(run, options, infer_dataset(run, options, source), source, cpu.cores())
     state = RunState.read(run)
     if state is None:
         return RunState(spec=spec)
@@ -201,7 +202,7 @@ def rebuild_state(run: Path, options: FitOptions) -> RunState:
     return state.model_copy(update={"spec": spec.model_copy(update=kept)})
 
 
-def open_run(folder: str | Path) -> FitSpec:
+def open_run(folder: str | Path, source: LabelSource) -> FitSpec:
     """Describe the videos, labels and features of a run as of its latest ``fit``.
 
     If the run has been moved or its cache deleted, the labels are read again. No features are computed.
@@ -219,7 +220,7 @@ def open_run(folder: str | Path) -> FitSpec:
         return cached
 
     try:
-        state = rebuild_state(run, options)
+        state = rebuild_state(run, options, source)
     except UserError:
         # A run that was copied without its videos can still show its results.
         if not cached or not cached.video_list.is_file():
@@ -231,12 +232,12 @@ def open_run(folder: str | Path) -> FitSpec:
     return state.spec
 
 
-def is_up_to_date(run: Path, store: CodingStore | None = None) -> bool:
-    """Return whether a run's current model was trained on the current labels. Pass its ``store`` if it is open."""
+def is_up_to_date(run: Path, source: LabelSource) -> bool:
+    """Return whether a run's current model was trained on the current labels."""
     state = RunState.read(run)
     if state is None or not (run / FUSION).is_file():
         return False
-    has_same_labels = state.spec.labels_digest == _labels_digest(state.spec.dataset, store)
+    has_same_labels = state.spec.labels_digest == _labels_digest(state.spec.dataset, source)
     return has_same_labels and state.model == file_digest(run / FUSION)
 
 

@@ -9,9 +9,9 @@ from typing import Any
 import numpy as np
 
 from flowdistill.fitting.evaluation import FitEvaluation
+from flowdistill.fitting.extension import Measures
 from flowdistill.fitting.report import page_context
 from flowdistill.inference.timeline_files import ethogram
-from flowdistill.study.measures.results import StudyResults
 from flowdistill.temporal.segmentation import (
     OVERLAPS,
     Matches,
@@ -184,7 +184,7 @@ def summarize(comparisons: Sequence[HeldOutSpan], changed_pixels: Sequence[HeldO
 
 
 def timelines_report(
-    results: FitEvaluation, comparisons: Sequence[HeldOutSpan], study: StudyResults, manifest: Path
+    results: FitEvaluation, comparisons: Sequence[HeldOutSpan], study: Measures, manifest: Path
 ) -> str:
     """Render the report as a self-contained HTML page.
 

@@ -2,14 +2,16 @@
 
 import logging
 import tempfile
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import asdict
-from functools import cache
+from functools import cache, partial
 from pathlib import Path
 
 from flowdistill.encoders.backbones import backbone_plugins, fetch_backbone, is_experiment, pin_backbone
 from flowdistill.encoders.base import encoder_record, limited_threads
 from flowdistill.fitting.assemble import Fitted
+from flowdistill.fitting.extension import Extension
 from flowdistill.fitting.history import add_model, saved_models
 from flowdistill.fitting.report import evaluations
 from flowdistill.fitting.run_state import RunState
@@ -82,23 +84,23 @@ def with_encoders(spec: FitSpec, options: FitOptions, download: bool = True) -> 
 
 
 @cache
-def _loaded_code() -> str:
+def _loaded_code(modules: tuple[str, ...]) -> str:
     # Files that are edited later do not change the code that this process runs.
-    return digest(code_identity(STAGE, [__name__]))
+    return digest(code_identity(STAGE, [__name__, *modules]))
 
 
-def training_key(spec: FitSpec) -> str:
+def training_key(spec: FitSpec, extension: Extension) -> str:
     """Hash everything that training depends on: the code, the spec and the contents of the manifest."""
     summary = read_summary(spec.manifest / SUMMARY)
     # The path of the regions file changes when the options are stored. `labels_digest` already covers its contents.
     values = spec.model_dump(mode="json", exclude={"manifest": True, "dataset": {"regions"}})
-    return digest([_loaded_code(), values, summary.digest, summary.findings])
+    return digest([_loaded_code(extension.measure_modules), values, summary.digest, summary.findings])
 
 
-def _previous_model(spec: FitSpec) -> Path | None:
+def _previous_model(spec: FitSpec, extension: Extension) -> Path | None:
     """Return the model of the latest fit if that fit had the same spec and its files are intact."""
     state = RunState.read(spec.run)
-    if state is None or state.training_key != training_key(spec):
+    if state is None or state.training_key != training_key(spec, extension):
         return None
     for weights in reversed(saved_models(spec.run).values()):
         if file_digest(weights) == state.model and weights.with_name(FUSION_REPORT).is_file():
@@ -109,7 +111,7 @@ def _previous_model(spec: FitSpec) -> Path | None:
     return None
 
 
-def _save(spec: FitSpec, fitted: Fitted, folder: Path) -> Path:
+def _save(spec: FitSpec, fitted: Fitted, extension: Extension, folder: Path) -> Path:
     """Write a model with its results, predictions and report. Its metadata lists the footage that it was given."""
     write_json(folder / FUSION_RESULTS, asdict(fitted.results))
     table = fitted.predictions
@@ -121,9 +123,8 @@ def _save(spec: FitSpec, fitted: Fitted, folder: Path) -> Path:
     inputs = {name: record.key for name, record in spec.encoders.items()}
     footage_keys = [footage.key for id, footage in spec.footage.items() if id not in spec.rejected]
     inputs["footage"] = digest(footage_keys)
-    provenance = make_record(
-        STAGE, [__name__], parameters, inputs, distribution_versions(["lightgbm", "numpy", "scipy"])
-    )
+    modules = [__name__, *extension.measure_modules]
+    provenance = make_record(STAGE, modules, parameters, inputs, distribution_versions(["lightgbm", "numpy", "scipy"]))
     provenance |= companion_digests([folder / FUSION_RESULTS, folder / FUSION_PREDICTIONS])
 
     metadata = {"config": fitted.config.model_dump(mode="json"), "evaluations": evaluations(fitted.results)}
@@ -131,11 +132,12 @@ def _save(spec: FitSpec, fitted: Fitted, folder: Path) -> Path:
     return folder / FUSION
 
 
-def train(spec: FitSpec, reuse: bool = True) -> Path:
+def train(spec: FitSpec, extension: Extension, reuse: bool = True) -> Path:
     """Fit and evaluate a model on the stored features, and add it to the history of the run.
 
     Args:
         spec: The labeled videos and the encoders. All their features must be in the store.
+        extension: Evaluates the measures of recordings.
         reuse: Whether to return the model of the latest fit if nothing has changed since.
 
     Returns:
@@ -145,7 +147,7 @@ def train(spec: FitSpec, reuse: bool = True) -> Path:
         TooFewLabels: If no model can be both trained and evaluated.
     """
     if reuse:
-        weights = _previous_model(spec)
+        weights = _previous_model(spec, extension)
         if weights:
             return weights
 
@@ -158,13 +160,17 @@ def train(spec: FitSpec, reuse: bool = True) -> Path:
 
     # Only clips need scikit-learn, which takes over a second to import.
     if spec.window:
-        from flowdistill.fitting.recordings.timelines import fit_timelines as fit_model
+        from flowdistill.fitting.recordings.timelines import fit_timelines
+
+        fit_model: Callable[[FitSpec], Fitted] = partial(fit_timelines, extension=extension)
     else:
-        from flowdistill.fitting.clips import fit_clips as fit_model
+        from flowdistill.fitting.clips import fit_clips
+
+        fit_model = fit_clips
 
     logger.info("Training and cross-validating the model")
     # The number of threads affects rounding, and the model should not depend on --cores.
     with limited_threads(1):
         fitted = fit_model(spec)
     with tempfile.TemporaryDirectory(dir=spec.layout.root) as folder:
-        return add_model(spec.run, _save(spec, fitted, Path(folder)))
+        return add_model(spec.run, _save(spec, fitted, extension, Path(folder)))

@@ -5,7 +5,7 @@ Unlike a manifest, an inventory applies the edits from ``review``, holds the lab
 """
 
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import asdict
 from pathlib import Path
 from typing import NamedTuple
@@ -14,11 +14,9 @@ import pyarrow as pa
 
 from flowdistill.labels.listing import RecordingListing, write_recordings
 from flowdistill.labels.paths import VideoIndex, path_parts
+from flowdistill.labels.source import LABEL_FILES, ClipFile, LabelSource
 from flowdistill.runs.dataset import FitDataset
 from flowdistill.runs.layout import VIDEO_LIST
-from flowdistill.study.codings.clips import ClipCodings
-from flowdistill.study.codings.file_format import CodedVideo
-from flowdistill.study.codings.store import CodingStore
 from pipeline_lib.artifacts.checksums import write_checked_json
 from pipeline_lib.artifacts.layout import MANIFEST, SUMMARY
 from pipeline_lib.artifacts.tables import write_table
@@ -36,10 +34,11 @@ DATASET_NAME = "videos"
 """The name of a run's dataset in messages."""
 
 
-def list_videos(dataset: FitDataset) -> tuple[Listing, list[ListedVideo]]:
+def list_videos(dataset: FitDataset, source: LabelSource = LABEL_FILES) -> tuple[Listing, list[ListedVideo]]:
     """Read the labels, and return the videos sorted by id. Each has one subset, which is the one that the user gave."""
     check_data("`fit`", [DATASET_NAME], {DATASET_NAME: dataset})
-    listing = read_listing(dataset.model_copy(update={"validation_fraction": 0.0}))
+    unsplit = dataset.model_copy(update={"validation_fraction": 0.0})
+    listing = read_listing(unsplit, source=source) if dataset.window else read_listing(unsplit)
 
     # A table may mark a clip as showing none of the classes, which makes it a negative example of all of them.
     videos = steps.clean_listing(DATASET_NAME, listing, num_splits=1, needs_label=dataset.format != "table")
@@ -91,18 +90,13 @@ class _Probed(NamedTuple):
     probes: dict[str, Probe]
     unfiltered: list[ListedVideo]
 
-    def coded_video(self, video: ListedVideo) -> CodedVideo | None:
-        """Describe the file of a video as the records of ``review`` do, unless it is missing."""
+    def clip_file(self, video: ListedVideo) -> ClipFile | None:
+        """Describe the file of a video, unless it is missing."""
         probe = self.probes[video.path]
         content = probe.sampled_digest or probe.content_digest
         if not content:
             return None
-        return CodedVideo(name=printable(self.files.relative(video.path)), content=content, seconds=probe.seconds)
-
-    def clip_codings(self, dataset: FitDataset) -> ClipCodings:
-        """Combine the labels of clips with the records of ``review``."""
-        files = list(map(self.coded_video, self.videos))
-        return ClipCodings(CodingStore(dataset.codings), self.videos, files, self.unfiltered)
+        return ClipFile(printable(self.files.relative(video.path)), content, probe.seconds)
 
 
 def _refuse_ambiguous_names(videos: Sequence[ListedVideo], index: VideoIndex) -> None:
@@ -118,8 +112,8 @@ def _refuse_ambiguous_names(videos: Sequence[ListedVideo], index: VideoIndex) ->
     raise_bad_rows(problems)
 
 
-def _probe_videos(dataset: FitDataset, probe_cache: Path, num_workers: int) -> _Probed:
-    listing, listed = list_videos(dataset)
+def _probe_videos(dataset: FitDataset, source: LabelSource, probe_cache: Path, num_workers: int) -> _Probed:
+    listing, listed = list_videos(dataset, source)
     index = VideoIndex.of(dataset)
     videos = steps.match_files(listed, index, dataset)
     if dataset.format == "table":
@@ -132,7 +126,9 @@ def _probe_videos(dataset: FitDataset, probe_cache: Path, num_workers: int) -> _
     return _Probed(listing, videos, index, probed, probes, listed)
 
 
-def build_inventory(dataset: FitDataset, folder: Path, probe_cache: Path, num_workers: int) -> None:
+def build_inventory(
+    dataset: FitDataset, folder: Path, probe_cache: Path, num_workers: int, source: LabelSource = LABEL_FILES
+) -> None:
     """Write the table of a run's videos, the list of the usable ones, and a summary with the data checks.
 
     Args:
@@ -140,22 +136,22 @@ def build_inventory(dataset: FitDataset, folder: Path, probe_cache: Path, num_wo
         folder: A new folder for the files.
         probe_cache: The file that caches the probes between fits.
         num_workers: The number of processes that probe videos.
+        source: Supplies the labels.
 
     Raises:
         UserError: If the labels are malformed, or too many videos are unusable.
     """
     folder.mkdir(parents=True, exist_ok=True)
-    found = _probe_videos(dataset, probe_cache, num_workers)
-    listing, videos, index, probed, probes, _ = found
+    found = _probe_videos(dataset, source, probe_cache, num_workers)
+    listing, videos, index, probed, probes, unfiltered = found
 
-    accepted_suggestions = set()
+    accepted_suggestions: Collection[str] = ()
+    edit_findings: Sequence[Finding]
     if isinstance(listing, RecordingListing):
         edit_findings = listing.conflicts
     else:
-        codings = found.clip_codings(dataset)
-        videos = codings.videos()
-        edit_findings = codings.findings()
-        accepted_suggestions = {video.id for target, video in enumerate(videos) if codings.is_accepted(target)}
+        files = list(map(found.clip_file, videos))
+        videos, accepted_suggestions, edit_findings = source.clips(dataset, videos, files, unfiltered)
 
     videos, origin, split_findings = _assign_folds(listing, videos, probes, dataset, folder)
     if dataset.max_seconds is not None:
@@ -184,8 +180,8 @@ def build_inventory(dataset: FitDataset, folder: Path, probe_cache: Path, num_wo
     write_table(folder / MANIFEST, pa.table(columns, schema=manifest_schema(num_splits)))
     entries = []
     for video in accepted:
-        file = found.coded_video(video)
-        for_review = {"coded_video": file and file.model_dump(), "is_accepted": video.id in accepted_suggestions}
+        file = found.clip_file(video)
+        for_review = {"coded_video": file and file._asdict(), "is_accepted": video.id in accepted_suggestions}
         entries.append(steps.shard_entry(video, probes[video.path], dataset) | for_review)
     write_shard_list(folder / VIDEO_LIST, DATASET_NAME, "all", entries)
 

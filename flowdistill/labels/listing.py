@@ -9,12 +9,10 @@ import pyarrow as pa
 from pydantic import TypeAdapter
 
 from flowdistill.labels.formats import read_rows
-from flowdistill.labels.paths import VideoIndex
+from flowdistill.labels.paths import VideoIndex, find_file
+from flowdistill.labels.source import LabelSource
 from flowdistill.runs.dataset import FitDataset
 from flowdistill.runs.layout import EVENTS
-from flowdistill.study.codings.recordings import RecordingCodings
-from flowdistill.study.codings.store import CodingStore
-from flowdistill.study.label_files.reading import find_file, read_label_files
 from flowdistill.temporal.events import Recording
 from pipeline_lib.artifacts import tables
 from pipeline_lib.artifacts.layout import MANIFEST
@@ -82,14 +80,13 @@ class RecordingListing(Listing):
     conflicts: list[Finding] = field(default_factory=list)
 
 
-def read_events(dataset: FitDataset) -> RecordingListing:
+def read_events(dataset: FitDataset, source: LabelSource) -> RecordingListing:
     """List the recordings of a dataset."""
-    codings = RecordingCodings(CodingStore(dataset.codings), read_label_files(dataset))
-    recordings = codings.recordings()
+    recordings, findings = source.recordings(dataset, LabelNotes())
     videos = [listed_video(recording, dataset) for recording in recordings]
     classes = {BACKGROUND, *(label for video in videos for label in video.labels)}
     sources = all_sources(dataset)
-    return RecordingListing(videos, sources, sorted(classes), recordings=recordings, conflicts=codings.findings())
+    return RecordingListing(videos, sources, sorted(classes), recordings=recordings, conflicts=list(findings))
 
 
 def write_recordings(folder: Path, recordings: Sequence[Recording]) -> str:

@@ -4,16 +4,21 @@ The answer depends only on the path, the options and the files that exist now, a
 """
 
 import os
+import re
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path, PurePosixPath, PureWindowsPath
 
 from flowdistill.runs.dataset import FitDataset
+from flowdistill.temporal.events import Row
 from flowdistill.temporal.regions import Region, Regions
 from pipeline_lib.datasets.annotation_files import composed
-from pipeline_lib.datasets.matching import FileIndex, video_stem
+from pipeline_lib.datasets.matching import RAW_SUFFIXES, FileIndex, split_suffix, video_stem
+from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.platforms import shell_command
 from pipeline_lib.utils.storage import as_path, is_remote
+
+_UPLOAD_PREFIX = re.compile(r"^[0-9a-f]{8}-")
 
 
 def path_parts(name: str) -> list[str]:
@@ -118,3 +123,40 @@ class VideoIndex(FileIndex):
 def _spellings(file: str) -> tuple[str, ...]:
     folder, _, name = file.rpartition("/")
     return file, composed(file), video_stem(file), f"{folder}/{composed(name)}"
+
+
+def find_file(row: Row, index: VideoIndex) -> tuple[str, bool]:
+    """Find the video that a row refers to, and return its path and whether the row spelled that path exactly.
+
+    A path from another computer is matched by as many of its last components as possible.
+
+    Raises:
+        UserError: If no video or several videos match, or if the folders in the path contradict those of the video.
+    """
+    file = index.find(row.path)
+    if file and index.is_exact(row.path, file) and split_suffix(row.path)[1] == split_suffix(file)[1]:
+        return file, True
+    if file and index.relocated(row.path):
+        return file, False
+    parts = path_parts(row.path)
+    is_foreign = row.is_foreign or PureWindowsPath(row.path).anchor or "\\" in row.path
+    for first in range(len(parts) if is_foreign else min(1, len(parts))):
+        # Roots may overlap.
+        files = list(dict.fromkeys(index.ending_in(parts[first:])))
+        # A camera's raw stream is often stored next to a copy in a container.
+        files = [file for file in files if split_suffix(file)[1] not in RAW_SUFFIXES] or files
+        if len(files) > 1:
+            raise UserError(f"{row.path} matches both {' and '.join(files[:2])}. Add its folder to the path.")
+        if files and not ends_alike(row.path, index.relative(files[0])):
+            raise UserError(unconfirmed_match(row.path, files[0]))
+        if files:
+            return files[0], False
+    if row.is_foreign and _UPLOAD_PREFIX.match(row.path):
+        # Label Studio gives uploads a random prefix, which the originals lack.
+        return find_file(row._replace(path=_UPLOAD_PREFIX.sub("", row.path)), index)[0], False
+    if row.is_implied:
+        raise UserError(
+            f"the table has no column of video paths, and there is no video with its name, {Path(row.path).name}, in "
+            f"{', '.join(index.roots)}. Name the column with --columns path=COLUMN."
+        )
+    raise UserError(f"there is no file {row.path} in {', '.join(index.roots)}.")

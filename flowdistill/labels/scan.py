@@ -15,10 +15,10 @@ from flowdistill.labels import boris
 from flowdistill.labels.formats import TABLE_SUFFIXES, read_rows
 from flowdistill.labels.listing import listed_video
 from flowdistill.labels.paths import VideoIndex
+from flowdistill.labels.source import LABEL_FILES, LabelSource
 from flowdistill.labels.timed_tables import video_beside
 from flowdistill.runs.dataset import FitDataset
 from flowdistill.runs.layout import RunLayout
-from flowdistill.study.label_files.reading import read_recordings
 from flowdistill.temporal.events import Recording, is_multi_label, is_partly_scored, overlaps
 from pipeline_lib.artifacts.layout import MANIFEST
 from pipeline_lib.artifacts.tables import read_table
@@ -65,6 +65,7 @@ class _Options:
     sheet: Path | None
     videos: str | None
     codings: Path | None
+    source: LabelSource
 
     def open_table(self, path: Path, notes: LabelNotes | None = None) -> LabelTable:
         """Open a table with the user's columns and classes."""
@@ -122,13 +123,13 @@ def _refuse_joined_labels(classes: Sequence[str]) -> None:
             )
 
 
-def read_dataset(dataset: FitDataset) -> DatasetScan:
+def read_dataset(dataset: FitDataset, source: LabelSource = LABEL_FILES) -> DatasetScan:
     """Read the labels of a configured dataset, without splitting it."""
     # With the fraction set to 0, every validation video comes from the user's own split.
     unsplit = dataset.model_copy(update={"num_splits": 1, "validation_fraction": 0.0})
     if dataset.format == "events":
         notes = LabelNotes()
-        recordings = read_recordings(dataset, notes)
+        recordings = source.recordings(dataset, notes).recordings
         videos = [listed_video(recording, unsplit) for recording in recordings]
         videos = [video._replace(subsets=video.subsets or ("train",)) for video in videos]
         scan = DatasetScan(dataset, videos, notes, recordings)
@@ -313,7 +314,7 @@ def _scan_files(files: Mapping[str, Path], roots: list[str], options: _Options, 
         codings=str(options.codings) if events and options.codings else None,
         window=1 if events else None,
     )
-    scan = read_dataset(dataset)
+    scan = read_dataset(dataset, options.source)
     if not scan.videos:
         raise UserError(" ".join([f"{first} contains neither clips nor events.", *scan.notes.messages()]))
     if events:
@@ -416,6 +417,7 @@ def scan_dataset(
     sheet: Path | None = None,
     videos: str | None = None,
     codings: Path | None = None,
+    source: LabelSource = LABEL_FILES,
 ) -> DatasetScan:
     """Infer the configuration of a dataset, and read its labels. Videos without labels are in the subset ``unlabeled``.
 
@@ -429,6 +431,7 @@ def scan_dataset(
         sheet: The study sheet (docs/sheet.md), which need not exist yet.
         videos: The folder that the paths in a label file are relative to. Defaults to the folder of that file.
         codings: The folder with the labels from ``review``. Those of recordings count like those in a label file.
+        source: Reads recordings. The default can only read clips.
 
     Raises:
         UserError: If the labels cannot be read, or could be read in more than one way.
@@ -442,7 +445,9 @@ def scan_dataset(
     if has_sheet and kind == "clips":
         raise UserError(f"The sheet {sheet} describes recordings, so it cannot be combined with --kind clips.")
 
-    options = _Options("recordings" if has_sheet else kind, columns or {}, classes, regions, sheet, videos, codings)
+    options = _Options(
+        "recordings" if has_sheet else kind, columns or {}, classes, regions, sheet, videos, codings, source
+    )
     if path.is_dir():
         scan = _scan_folder(path, options)
     elif path.suffix.lower() in VIDEO_SUFFIXES:

@@ -10,11 +10,11 @@ from itertools import product
 from pathlib import Path, PureWindowsPath
 from typing import Literal, NamedTuple, TypeVar
 
-from flowdistill.fitting.known_videos import has_same_length
 from flowdistill.fitting.run_state import open_run
 from flowdistill.runs.layout import RunLayout
 from flowdistill.runs.options import LastFit, parse_options, path_resolver, refuse_edit_log
 from flowdistill.study.cells import Cell, CellHistory, cell_keys, describe_regions, regions_key
+from flowdistill.study.changed_videos import has_same_length
 from flowdistill.study.codings.base import Codings, assign_styles
 from flowdistill.study.codings.edits import Edit, rename_labels
 from flowdistill.study.codings.file_format import CodedVideo, CodingRecord, Settings, VideoRecord
@@ -313,7 +313,7 @@ def _merge_regions(
 
 def _merge_study_files(session: Session, other: Path, copies: Collection[tuple[str, str]], report: MergeReport) -> None:
     """Merge the regions and the sheets. If ``report.is_saved``, write either both files or neither."""
-    dataset = open_run(session.run).dataset
+    dataset = open_run(session.run, session.extension).dataset
     options = parse_options(other) if RunLayout(other).config().is_file() else None
     if not dataset.regions or not dataset.sheet:
         return

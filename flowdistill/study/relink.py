@@ -14,7 +14,7 @@ from fnmatch import fnmatchcase
 from pathlib import Path, PurePosixPath
 from typing import NamedTuple
 
-from flowdistill.fitting.known_videos import find_labels, has_same_length
+from flowdistill.fitting.known_videos import find_labels
 from flowdistill.fitting.run_state import editable_files, infer_dataset, locked, rebuild_state
 from flowdistill.frames.durations import probe_durations
 from flowdistill.labels.paths import ends_alike, number_twins, path_parts, shared_tail
@@ -31,9 +31,11 @@ from flowdistill.runs.options import (
     stored_path,
     write_options,
 )
+from flowdistill.study.changed_videos import has_same_length
 from flowdistill.study.codings.file_format import CodedVideo, RecordKey, Settings, VideoRecord
 from flowdistill.study.codings.reconcile import reconcile
 from flowdistill.study.codings.store import HISTORY, CodingStore
+from flowdistill.study.extension import StudyExtension
 from flowdistill.study.label_files.rewrite import rewrite_paths, stated_paths
 from flowdistill.temporal.regions import Region, format_regions, names_video, read_regions, regions_for
 from pipeline_lib.artifacts.atomic import write_bytes
@@ -498,7 +500,7 @@ def apply_relink(run: Path, plan: RelinkPlan, author: str = "") -> None:
             for number, (path, content) in enumerate(plan.files.items(), 1):
                 write_bytes(layout.codings() / HISTORY / f"{prefix}-{number}-{path.name}", originals[path])
                 write_bytes(path, content)
-            dataset = infer_dataset(run, plan.options)
+            dataset = infer_dataset(run, plan.options, StudyExtension())
             with store.transaction(author) as step:
                 _move_codings(store, plan, dataset.videos[0])
                 step.notes += [{"action": "relink", "change": line} for line in plan.describe().splitlines()]
@@ -521,4 +523,4 @@ def apply_relink(run: Path, plan: RelinkPlan, author: str = "") -> None:
         label_paths = [stored_path(path, run) for path in dataset.annotations.values() if path]
         last.model_copy(update={"files": files, "label_files": label_paths}).write(run)
         # The cached description of the run still names the old files.
-        rebuild_state(run, plan.options).write()
+        rebuild_state(run, plan.options, StudyExtension()).write()

@@ -29,7 +29,7 @@ from flowdistill.labels.paths import (
     shared_tail,
     unconfirmed_match,
 )
-from flowdistill.temporal.observation import Observation
+from flowdistill.temporal.observation import Observation, whole_videos
 from flowdistill.temporal.regions import ALL_VIDEOS, Region, Regions, regions_for
 from pipeline_lib.artifacts.atomic import write_bytes
 from pipeline_lib.datasets.annotation_files import (
@@ -510,11 +510,7 @@ def read_observations(
     unlisted = [file for file in files if real_path(file) not in listed]
     if unlisted and sheet.path.is_file():
         logger.warning(NOT_IN_SHEET.format(first_few(unlisted, 3)))
-    empty_cells = dict.fromkeys(sheet.own_columns, "")
-    for file in unlisted:
-        available: Sequence[Region | None] = regions_for(regions, file)
-        observations += [Observation((file,), region, columns=empty_cells) for region in available or [None]]
-    return observations
+    return observations + whole_videos(unlisted, regions, dict.fromkeys(sheet.own_columns, ""))
 
 
 def set_subject(

@@ -1,13 +1,24 @@
 """Define how well a rater's bout counts, durations and latencies agree with hand coding. Weights files store this."""
 
+from collections import defaultdict
+from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Literal
+
+from pipeline_lib.utils.errors import listing
 
 Measure = Literal["bouts", "duration", "latency"]
 Rating = Literal["excellent", "good", "moderate", "poor"]
 Verdict = Literal[Rating, "too similar", "too few subjects", "too few bouts", "not validated"]
 Unit = Literal["subject", "group", "recording"]
 """What counts as an independent sample. A group is the user's unit of cross-validation, such as a day or a site."""
+VERDICTS = (
+    *("hand-coded", "accepted", "excellent", "good", "too similar", "too few subjects", "too few bouts"),
+    *("not validated", "moderate", "poor", "incomplete"),
+)
+"""The verdicts of a table's rows, from the most to the least trustworthy."""
+SPLIT_BY_TIME = -1
+"""The fold of a recording that was predicted by models trained on its other parts, or on those of its group."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -86,3 +97,11 @@ class Agreement:
     loa_low: float | None = None
     loa_high: float | None = None
     error_model: ErrorModel | None = None
+
+
+def list_measures(agreements: Iterable[Agreement]) -> str:
+    """Name the measures by class, as in ``fall (bouts, duration) and sit (latency)``."""
+    measures = defaultdict(list)
+    for agreement in agreements:
+        measures[agreement.label].append(agreement.measure)
+    return listing(f"{label} ({', '.join(names)})" for label, names in measures.items())

@@ -8,11 +8,11 @@ measured from the start of the trial.
 """
 
 from bisect import bisect_right
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from flowdistill.temporal.regions import Region
+from flowdistill.temporal.regions import Region, Regions, regions_for
 
 
 class FileSpan(NamedTuple):
@@ -93,3 +93,12 @@ def group_by_trial(observations: Iterable[Observation]) -> list[list[Observation
     for observation in observations:
         groups.setdefault((observation.files, observation.start, observation.end), []).append(observation)
     return list(groups.values())
+
+
+def whole_videos(files: Iterable[str], regions: Regions, columns: Mapping[str, str] | None = None) -> list[Observation]:
+    """Return an observation from the first frame to the last for each region of each file, with these ``columns``."""
+    observations = []
+    for file in files:
+        available: Sequence[Region | None] = regions_for(regions, file)
+        observations += [Observation((file,), region, columns=dict(columns or {})) for region in available or [None]]
+    return observations

@@ -391,12 +391,16 @@ def finite(value: Any) -> float:
     return number
 
 
-def read_listing(dataset: DatasetConfig) -> Listing:
-    """Read a dataset's annotations with the importer for its ``format``. Raise ``UserError`` if they are malformed."""
+def read_listing(dataset: DatasetConfig, **options: object) -> Listing:
+    """Read a dataset's annotations with the importer for its ``format``, which also receives any ``options``.
+
+    Raises:
+        UserError: If the annotations are malformed.
+    """
     format = dataset.format_entry
     read = pkgutil.resolve_name(format.importer or "")
     try:
-        listing: Listing = read(dataset)
+        listing: Listing = read(dataset, **options)
     except UserError as error:
         numbered = list(filter(is_numbered_list, annotation_paths(dataset).values()))
         if not numbered or dataset.format in ("table", "kinetics"):

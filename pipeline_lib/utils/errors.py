@@ -125,6 +125,12 @@ def machine_fault(error: BaseException) -> str | None:
     return None
 
 
+def listing(items: Iterable[str]) -> str:
+    """Join items as in ``a, b and c``."""
+    *others, last = items
+    return f"{', '.join(others)} and {last}" if others else last
+
+
 def counted(number: int, noun: str) -> str:
     """Format a count with its noun in the singular or plural, as in ``1 frame`` and ``2 frames``."""
     return f"{number} {noun}" if number == 1 else f"{number} {noun}s"

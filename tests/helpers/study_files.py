@@ -3,16 +3,19 @@
 import json
 import tempfile
 from collections.abc import Iterable, Mapping
-from functools import cache
+from functools import cache, partial
 from pathlib import Path
 
 import av
 import numpy as np
 
+from flowdistill.labels import scan
+from flowdistill.study.extension import StudyExtension
 from flowdistill.study.review.session import Session
 
 SECONDS = 12
 Bout = tuple[str, float, float]
+scan_dataset = partial(scan.scan_dataset, source=StudyExtension())
 
 
 @cache

@@ -19,6 +19,7 @@ from flowdistill.fitting.run_state import infer_dataset, make_spec
 from flowdistill.frames.sliding_windows import Timing
 from flowdistill.runs.options import FitOptions
 from flowdistill.runs.spec import EncoderRecord, FeatureRequest, FeatureSpec, FitSpec, HeadOptions
+from flowdistill.study.extension import StudyExtension
 
 SECONDS = 60
 FEATURE = FeatureSpec(
@@ -71,7 +72,9 @@ def write_run(
     labels.to_csv(folder / "events.csv", index=False)
 
     options = FitOptions(labels=str(folder / "events.csv"), window=2, folds=3)
-    spec = make_spec(folder / "run", options, infer_dataset(folder / "run", options), 1)
+    spec = make_spec(
+        folder / "run", options, infer_dataset(folder / "run", options, StudyExtension()), StudyExtension(), 1
+    )
     names = [feature.encoder for feature in signals]
     encoders = {name: EncoderRecord(name=name, identity={}, code=encoder_code(name)) for name in names}
     spec = spec.model_copy(update={"encoders": encoders, "rejected": {undecodable: "broken"} if undecodable else {}})
@@ -95,4 +98,4 @@ def write_run(
 
 def fit(folder: Path, labels: pd.DataFrame, **options: Any) -> Fitted:
     """Fit on the result of ``write_run``."""
-    return fit_timelines(write_run(folder, labels, **options))
+    return fit_timelines(write_run(folder, labels, **options), StudyExtension())

@@ -23,8 +23,8 @@ from small_fit import CLASSES, flowdistill, square_frames, write_video
 
 from flowdistill import fit, load_results
 from flowdistill.__main__ import main
+from flowdistill.api.runs import open_run
 from flowdistill.fitting.evaluation import read_results
-from flowdistill.fitting.run_state import open_run
 from flowdistill.labels.listing import listed_recordings
 from flowdistill.study.codings.edits import VideoKey
 from flowdistill.study.codings.file_format import ClipRecord, CodedVideo

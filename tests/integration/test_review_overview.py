@@ -13,6 +13,7 @@ from werkzeug.serving import make_server
 
 from flowdistill.fitting.run_state import RunState, infer_dataset, make_spec
 from flowdistill.runs.options import FitOptions, write_options
+from flowdistill.study.extension import StudyExtension
 from flowdistill.study.review.server import create_app
 from flowdistill.study.review.session import Session
 
@@ -36,7 +37,7 @@ def run(tmp_path_factory: pytest.TempPathFactory) -> Path:
     run = folder / "run"
     write_options(run, options)
     (run / "sheet.csv").write_text(SHEET)
-    RunState(spec=make_spec(run, options, infer_dataset(run, options), 1)).write()
+    RunState(spec=make_spec(run, options, infer_dataset(run, options, StudyExtension()), StudyExtension(), 1)).write()
     return run
 
 

@@ -24,7 +24,7 @@ from tiny_backbones import FAMILIES, tiny_backbone
 
 from flowdistill import load_model
 from flowdistill.__main__ import main
-from flowdistill.fitting.run_state import open_run
+from flowdistill.api.runs import open_run
 from pipeline_lib.config.data import Motion
 from pipeline_lib.config.job_specs import EvaluationSpec, MotionSpec, TrainingSpec
 from pipeline_lib.config.objectives import BUILTIN_OBJECTIVES

@@ -32,6 +32,7 @@ from flowdistill.__main__ import main
 from flowdistill.fitting.arguments import PendingSources
 from flowdistill.fitting.run_state import RunState
 from flowdistill.runs.spec import FitSpec
+from flowdistill.study.extension import StudyExtension
 from flowdistill.study.merge import merge_copy
 from flowdistill.study.review.session import Session
 from flowdistill.temporal.events import Recording
@@ -149,7 +150,7 @@ class Study(RuleBasedStateMachine):
 
     def check_labels(self, laptop: Laptop, labels: Path | None = None) -> FitSpec:
         """Run the steps of `fit` that come before feature extraction."""
-        with PendingSources(laptop.run, labels or laptop.run, {}, (), False) as sources:
+        with PendingSources(laptop.run, labels or laptop.run, {}, (), False, StudyExtension()) as sources:
             return sources.commit(RunState(spec=sources.check(1)))
 
     @initialize(suffix=st.sampled_from(["csv", "boris"]))

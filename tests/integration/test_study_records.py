@@ -9,14 +9,13 @@ import pandas as pd
 import pytest
 from safetensors.numpy import load_file
 from small_fit import square_frames, write_clips, write_video
-from study_files import code, coded_bouts, write_labels, write_recording
+from study_files import code, coded_bouts, scan_dataset, write_labels, write_recording
 
 from flowdistill import UserError, fit, load_results, read_observations
 from flowdistill.__main__ import main
-from flowdistill.fitting.run_state import open_run
+from flowdistill.api.runs import open_run
 from flowdistill.labels.file_order import natural_order, order_doubt
 from flowdistill.labels.listing import listed_recordings
-from flowdistill.labels.scan import scan_dataset
 from flowdistill.study.label_files.rewrite import rewrite_paths
 from flowdistill.study.review.session import Session
 from pipeline_lib.artifacts.layout import MANIFEST

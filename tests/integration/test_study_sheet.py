@@ -13,10 +13,10 @@ from ffmpeg_command import ffmpeg
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from small_fit import square_frames, write_video
+from study_files import scan_dataset
 
 import flowdistill
 from flowdistill.__main__ import main
-from flowdistill.labels.scan import scan_dataset
 from flowdistill.runs.trust import trust_file
 from flowdistill.study.review.server import create_app
 from flowdistill.study.review.session import Session

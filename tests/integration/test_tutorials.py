@@ -17,7 +17,7 @@ from playwright.sync_api import sync_playwright
 
 from flowdistill import FitResult, load_model
 from flowdistill.__main__ import main
-from flowdistill.fitting.run_state import open_run
+from flowdistill.api.runs import open_run
 
 pytestmark = [pytest.mark.slow, pytest.mark.media, pytest.mark.timeout(1500)]
 

@@ -5,9 +5,8 @@ chooses how to decode their scores (``postprocessing``), and scores the held-out
 """
 
 import itertools
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
-from pathlib import Path
 from typing import NamedTuple
 
 import numpy as np
@@ -20,19 +19,16 @@ from flowdistill.fitting.classifiers import heads
 from flowdistill.fitting.classifiers.cross_validation import SplitModel, cross_validate, view_weights
 from flowdistill.fitting.classifiers.familiarity import fit_detectors
 from flowdistill.fitting.classifiers.targets import Split, Splits, evenly_spaced
+from flowdistill.fitting.extension import Extension
 from flowdistill.fitting.recordings.postprocessing import Decoder, choose_decoder
 from flowdistill.fitting.recordings.steps import Steps, split_steps
-from flowdistill.fitting.report import training_of
 from flowdistill.fitting.timeline_report import HeldOutSpan, summarize, timelines_report
 from flowdistill.frames.views import PAIRS_PER_STEP
 from flowdistill.inference import hmm
-from flowdistill.labels.listing import listed_recordings
 from flowdistill.runs.options import stored_path
 from flowdistill.runs.spec import CHANGED_PIXELS, FitSpec
 from flowdistill.runs.timeline_table import timelines_table
-from flowdistill.study.measures.combine import SPLIT_BY_TIME, Training, combine_results
-from flowdistill.study.measures.ethogram import Ethogram
-from flowdistill.study.measures.results import StudyResults
+from flowdistill.temporal.agreement_scores import SPLIT_BY_TIME
 from flowdistill.temporal.events import (
     Span,
     active,
@@ -174,29 +170,21 @@ def _folds(steps: Steps, splits: Splits, is_split_by_time: bool) -> dict[str, in
     return folds
 
 
-def _study_results(steps: Steps, timelines: Mapping[str, Timeline], training: Training, manifest: Path) -> StudyResults:
-    """Combine the labels with the held-out predictions, and compare the two."""
-    predictions: list[Ethogram | None] = []
-    for id, recording in steps.originals.items():
+def _frame_timelines(steps: Steps, timelines: Mapping[str, Timeline]) -> Iterator[Timeline | None]:
+    """Yield the prediction for each recording with one row per frame, or None if it has none."""
+    for id in steps.originals:
         if id in timelines:
-            frames = timelines[id].resample(steps.timings[id].fps, steps.timings[id].duration)
-            predictions.append(Ethogram.from_timeline(frames, recording.observation))
+            yield timelines[id].resample(steps.timings[id].fps, steps.timings[id].duration)
         else:
-            predictions.append(None)
-
-    # The groups that the data checks have assigned are guesses, which must not be reported as subjects.
-    recordings = list(listed_recordings(manifest, assign_groups=False).values())
-    # The colors list the user's classes in the order of the review page, including those without any event.
-    classes = list(dict.fromkeys([*recordings[0].colors, *steps.classes[1:]]))
-    study = combine_results(recordings, classes, predictions, training)
-    return replace(study, is_outdated=False)
+            yield None
 
 
-def fit_timelines(spec: FitSpec) -> Fitted:
+def fit_timelines(spec: FitSpec, extension: Extension) -> Fitted:
     """Train and evaluate an event detector on the cached features.
 
     Args:
         spec: The labeled videos and the encoders.
+        extension: Compares the predicted bouts with the hand coding.
     """
     store = FeatureStore(spec)
     steps = Steps(spec, store)
@@ -230,7 +218,7 @@ def fit_timelines(spec: FitSpec) -> Fitted:
         learns_order=decoder.learns_order,
         threshold_weights=dict(zip(steps.classes[1:], decoder.threshold_weights.tolist(), strict=True)),
     )
-    study = _study_results(steps, timelines, training_of(results), spec.manifest)
+    study = extension.measures(spec.manifest, steps.classes[1:], _frame_timelines(steps, timelines), results)
     agreement = [one for one in study.agreements("predicted") if one.label in steps.classes]
     results = replace(results, agreement=tuple(agreement))
     config = config.model_copy(update={"agreement": results.agreement})

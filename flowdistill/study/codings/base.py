@@ -12,6 +12,7 @@ from pathlib import PurePosixPath
 from typing import NamedTuple
 
 from flowdistill.labels.paths import ends_alike
+from flowdistill.labels.source import CONFLICT_CHECK, REPLACED_CHECK
 from flowdistill.study.codings.edits import Edit, rename_labels
 from flowdistill.study.codings.file_format import (
     LENGTH_TOLERANCE_SECONDS,
@@ -29,9 +30,6 @@ from pipeline_lib.utils.errors import first_few
 
 CLASS_KEYS = "1234567890qwyahkz"
 """The default keyboard shortcuts of classes. No command of the review page uses these keys."""
-CONFLICT_CHECK = "conflicts"
-REPLACED_CHECK = "replaced_videos"
-"""The names of the two findings that stop a fit."""
 MISSING_CLASS_WARNING = (
     "Labels from `review` use classes that your label files do not have: {}. If you renamed a class, run `flowdistill "
     "review`, and click Resolve to choose its new name or to keep it as a separate class."

@@ -2,23 +2,19 @@
 
 import math
 import os
-import re
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from itertools import pairwise
-from pathlib import Path, PureWindowsPath
+from pathlib import Path
 
 import av
 import numpy as np
 
 from flowdistill.frames.durations import END_TOLERANCE_SECONDS, probe_durations
 from flowdistill.labels.formats import read_rows
-from flowdistill.labels.paths import VideoIndex, ends_alike, number_twins, path_parts, unconfirmed_match
+from flowdistill.labels.paths import VideoIndex, find_file, number_twins, path_parts
 from flowdistill.runs.dataset import FitDataset
-from flowdistill.study.codings.base import MISSING_CLASS_WARNING
-from flowdistill.study.codings.recordings import RecordingCodings
-from flowdistill.study.codings.store import CodingStore
 from flowdistill.study.label_files.coders import number_coders, rows_by_coder, warn_of_divided_classes, with_first_coder
 from flowdistill.study.label_files.pieces import join_rows
 from flowdistill.study.label_files.subjects import assign_subjects
@@ -40,44 +36,6 @@ from pipeline_lib.video.probe import READING_OPTIONS, Probe
 from pipeline_lib.video.timing import main_stream
 
 _MIN_TAIL_SECONDS = 10.0
-_UPLOAD_PREFIX = re.compile(r"^[0-9a-f]{8}-")
-
-
-def find_file(row: Row, index: VideoIndex) -> tuple[str, bool]:
-    """Find the video that a row refers to, and return its path and whether the row spelled that path exactly.
-
-    A path from another computer is matched by as many of its last components as possible.
-
-    Raises:
-        UserError: If no video or several videos match, or if the folders in the path contradict those of the video.
-    """
-    file = index.find(row.path)
-    if file and index.is_exact(row.path, file) and split_suffix(row.path)[1] == split_suffix(file)[1]:
-        return file, True
-    if file and index.relocated(row.path):
-        return file, False
-    parts = path_parts(row.path)
-    is_foreign = row.is_foreign or PureWindowsPath(row.path).anchor or "\\" in row.path
-    for first in range(len(parts) if is_foreign else min(1, len(parts))):
-        # Roots may overlap.
-        files = list(dict.fromkeys(index.ending_in(parts[first:])))
-        # A camera's raw stream is often stored next to a copy in a container.
-        files = [file for file in files if split_suffix(file)[1] not in RAW_SUFFIXES] or files
-        if len(files) > 1:
-            raise UserError(f"{row.path} matches both {' and '.join(files[:2])}. Add its folder to the path.")
-        if files and not ends_alike(row.path, index.relative(files[0])):
-            raise UserError(unconfirmed_match(row.path, files[0]))
-        if files:
-            return files[0], False
-    if row.is_foreign and _UPLOAD_PREFIX.match(row.path):
-        # Label Studio gives uploads a random prefix, which the originals lack.
-        return find_file(row._replace(path=_UPLOAD_PREFIX.sub("", row.path)), index)[0], False
-    if row.is_implied:
-        raise UserError(
-            f"the table has no column of video paths, and there is no video with its name, {Path(row.path).name}, in "
-            f"{', '.join(index.roots)}. Name the column with --columns path=COLUMN."
-        )
-    raise UserError(f"there is no file {row.path} in {', '.join(index.roots)}.")
 
 
 def _rows_by_file(
@@ -584,17 +542,6 @@ def _video_files(probes: Mapping[str, Probe], index: FileIndex) -> dict[str, Vid
         seconds = round(probe.start_offset + (probe.seconds or 0.0), 6)
         files[file] = VideoFile(printable(index.relative(file)), contents[file], seconds)
     return files
-
-
-def read_recordings(dataset: FitDataset, notes: LabelNotes | None = None) -> list[Recording]:
-    """Read the recordings of a dataset with their current labels. See ``read_label_files`` for the arguments."""
-    notes = notes or LabelNotes()
-    codings = RecordingCodings(CodingStore(dataset.codings), read_label_files(dataset, notes))
-    for warning in codings.warnings():
-        notes.warn("{}", warning)
-    for label in codings.missing_classes():
-        notes.warn(MISSING_CLASS_WARNING, label)
-    return codings.recordings()
 
 
 def read_label_files(dataset: FitDataset, notes: LabelNotes | None = None) -> list[Recording]:

@@ -12,7 +12,7 @@ from flowdistill.study.measures.notes import NAME_SUBJECTS
 from flowdistill.study.measures.rater_comparison import HAND_CODING, Raters, compare_raters, pair_coders
 from flowdistill.study.measures.results import StudyResults
 from flowdistill.study.measures.suggestions import MIN_CONTINUATION_SECONDS, suggest
-from flowdistill.temporal.agreement_scores import Agreement
+from flowdistill.temporal.agreement_scores import SPLIT_BY_TIME, Agreement
 from flowdistill.temporal.events import (
     Event,
     Recording,
@@ -25,9 +25,6 @@ from flowdistill.temporal.events import (
 )
 from pipeline_lib.report.plotting import natural_key
 from pipeline_lib.utils.errors import first_few
-
-SPLIT_BY_TIME = -1
-"""The fold of a recording that was predicted by models trained on its other parts, or on those of its group."""
 
 
 class Training(NamedTuple):

@@ -23,13 +23,8 @@ import pandas as pd
 from scipy.special import nbdtrik, stdtrit
 
 from flowdistill.study.measures.bouts import MEASURES, MODEL_SOURCES
-from flowdistill.temporal.agreement_scores import Agreement, ErrorModel, Measure
+from flowdistill.temporal.agreement_scores import VERDICTS, Agreement, ErrorModel, Measure
 
-VERDICTS = (
-    *("hand-coded", "accepted", "excellent", "good", "too similar", "too few subjects", "too few bouts"),
-    *("not validated", "moderate", "poor", "incomplete"),
-)
-"""The verdicts of a table's rows, from the most to the least trustworthy."""
 COVERAGE = 0.9
 MAX_UNFAMILIAR_FRACTION = 0.5
 """The held-out error does not apply to a row in which more of the video than this is unlike the training data."""

@@ -9,11 +9,11 @@ from flowdistill.study.measures.checking import Checking
 from flowdistill.study.measures.ethogram import FAINT_THRESHOLDS, Ethogram, unit_of
 from flowdistill.study.measures.icc import CONFIDENCE, rating_range
 from flowdistill.study.measures.intervals import COVERAGE
-from flowdistill.study.measures.notes import format_error, listing, source_fraction
+from flowdistill.study.measures.notes import format_error, source_fraction
 from flowdistill.study.measures.rater_comparison import Comparison
 from flowdistill.temporal.agreement_scores import Agreement
 from pipeline_lib import __version__
-from pipeline_lib.utils.errors import counted
+from pipeline_lib.utils.errors import counted, listing
 
 CITATION = (
     "Software: The flowdistill maintainers. flowdistill: motion-distilled action recognition from raw video, "

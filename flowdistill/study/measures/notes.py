@@ -8,8 +8,8 @@ import pandas as pd
 from flowdistill.study.formulas import is_formula
 from flowdistill.study.measures.bouts import MAX_UNKNOWN_SECONDS
 from flowdistill.study.measures.intervals import MAX_UNFAMILIAR_FRACTION
-from flowdistill.temporal.agreement_scores import Agreement
-from pipeline_lib.utils.errors import counted, first_few
+from flowdistill.temporal.agreement_scores import Agreement, list_measures
+from pipeline_lib.utils.errors import counted, first_few, listing
 
 OUTDATED_WARNING = (
     "The hand coding has changed since the model was trained. The tables and the agreement use the current labels, but "
@@ -35,12 +35,6 @@ _PROBLEMS = {
 }
 
 
-def listing(items: Iterable[str]) -> str:
-    """Join items as in ``a, b and c``."""
-    *others, last = items
-    return f"{', '.join(others)} and {last}" if others else last
-
-
 def source_fraction(table: pd.DataFrame, source: str) -> float:
     """Return the fraction of the recorded time in a table of bouts that comes from one source, over all classes."""
     seconds = table["recorded_seconds"]
@@ -55,14 +49,6 @@ def format_error(agreement: Agreement) -> str:
     style = "+z.2f" if agreement.loa_high - agreement.loa_low < 2 else "+z.1f"
     text = f"bias {agreement.bias:{style}}{unit}, LoA {agreement.loa_low:{style}} to {agreement.loa_high:{style}}{unit}"
     return text.replace("-", "−")
-
-
-def list_measures(agreements: Iterable[Agreement]) -> str:
-    """Name the measures by class, as in ``fall (bouts, duration) and sit (latency)``."""
-    measures = defaultdict(list)
-    for agreement in agreements:
-        measures[agreement.label].append(agreement.measure)
-    return listing(f"{label} ({', '.join(names)})" for label, names in measures.items())
 
 
 def _count_recordings(rows: pd.DataFrame) -> str:

@@ -15,10 +15,9 @@ from matplotlib.patches import Patch
 from matplotlib.ticker import MaxNLocator
 
 from flowdistill.study.measures.bouts import MEASURES, MODEL_SOURCES, SOURCES
-from flowdistill.study.measures.intervals import VERDICTS
 from flowdistill.study.measures.notes import format_error
 from flowdistill.study.measures.rater_comparison import Comparison
-from flowdistill.temporal.agreement_scores import Agreement, Measure
+from flowdistill.temporal.agreement_scores import VERDICTS, Agreement, Measure
 from pipeline_lib.report.plotting import COLORS, INK, natural_key, series_style, styled
 
 NO_GROUP = "(empty)"

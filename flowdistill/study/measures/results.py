@@ -15,10 +15,10 @@ from flowdistill.study.measures.bouts import COLUMNS, EVENT_COLUMNS, MEASURES, M
 from flowdistill.study.measures.checking import Checking
 from flowdistill.study.measures.ethogram import Ethogram, unit_of
 from flowdistill.study.measures.icc import rating_range
-from flowdistill.study.measures.intervals import VERDICTS, error_columns
+from flowdistill.study.measures.intervals import error_columns
 from flowdistill.study.measures.plot import NO_GROUP, QUANTITIES, plot_agreement, plot_subjects
 from flowdistill.study.measures.rater_comparison import HAND_CODING, Comparison, Raters
-from flowdistill.temporal.agreement_scores import Agreement, Unit
+from flowdistill.temporal.agreement_scores import VERDICTS, Agreement, Unit
 from flowdistill.temporal.colors import class_colors
 from flowdistill.temporal.timeline import Timeline
 from pipeline_lib.report.plotting import natural_key

@@ -12,7 +12,6 @@ from typing import Any, NamedTuple, NoReturn
 import numpy as np
 
 from flowdistill.fitting.evaluation import read_results
-from flowdistill.fitting.report import training_of
 from flowdistill.frames.durations import probe_duration
 from flowdistill.runs.spec import FitSpec
 from flowdistill.study.codings.edits import RECORDING_ACTIONS, VideoKey, held_out_subset
@@ -25,6 +24,7 @@ from flowdistill.study.measures.ethogram import Ethogram
 from flowdistill.study.measures.rater_comparison import Raters
 from flowdistill.study.measures.results import StudyResults
 from flowdistill.study.measures.suggestions import MIN_CONTINUATION_SECONDS, suggest
+from flowdistill.study.measures.training import training_of
 from flowdistill.study.review.predictions import HeldOutPrediction, load_predictions, missing_time
 from flowdistill.study.review.selection import label_margins, margins
 from flowdistill.study.review.videos import ReviewVideo, decoding_options, read_or_recall, usable_videos

@@ -27,6 +27,7 @@ from flowdistill.study.codings.base import MISSING_CLASS_WARNING, Codings
 from flowdistill.study.codings.edits import CONFLICT_ACTIONS, STUDY_ACTIONS, Edit, to_csv
 from flowdistill.study.codings.recordings import UNNAMED
 from flowdistill.study.codings.store import CodingStore
+from flowdistill.study.extension import StudyExtension
 from flowdistill.study.formulas import is_formula
 from flowdistill.study.measures.results import StudyResults
 from flowdistill.study.review import blind
@@ -103,6 +104,7 @@ class Session:
         self._fit_log.parent.mkdir(exist_ok=True)
         self._is_canceled = False
         self.store = CodingStore(RunLayout(self.run).codings())
+        self.extension = StudyExtension(self.store)
         self._load()
 
         self.coder = None if coder is None else self._coder_name(coder)
@@ -120,11 +122,11 @@ class Session:
 
     def _load(self) -> None:
         """Read the results of the last ``fit``, and add its model to the curve."""
-        spec = open_run(self.run)
+        self.store.refresh()
+        spec = open_run(self.run, self.extension)
         dataset = spec.dataset
         self._dataset = dataset
         self._loaded_version = self._results_version()
-        self.store.refresh()
         weights = current_model(self.run)
         if spec.window:
             self.labels = Recordings(spec, weights, self.store)
@@ -208,7 +210,7 @@ class Session:
                 "conflicts": [{"title": one.title, "difference": one.difference} for one in codings.conflicts()],
                 "has_report": (self.run / "report.html").is_file(),
                 "curve": self._curve,
-                "is_stale": bool(self.store.records or self._curve) and not is_up_to_date(self.run, self.store),
+                "is_stale": bool(self.store.records or self._curve) and not is_up_to_date(self.run, self.extension),
             }
         return self._blinding().state(state) if self.is_blind else state
 
@@ -459,7 +461,7 @@ class Session:
         """Return the results of a study of recordings, or a table with one row per clip."""
         self.check_conflicts()
         results = self.labels.results()
-        if isinstance(results, StudyResults) and results.is_outdated and is_up_to_date(self.run, self.store):
+        if isinstance(results, StudyResults) and results.is_outdated and is_up_to_date(self.run, self.extension):
             return replace(results, is_outdated=False)
         return results
 

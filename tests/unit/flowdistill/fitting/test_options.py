@@ -11,14 +11,16 @@ import yaml
 from small_fit import write_clips, write_video
 
 from flowdistill import DataWarning, UserError, fit
+from flowdistill.api.runs import open_run
 from flowdistill.fitting.arguments import PendingSources
 from flowdistill.fitting.known_videos import find_labels
-from flowdistill.fitting.run_state import RunState, infer_dataset, is_up_to_date, open_run
+from flowdistill.fitting.run_state import RunState, infer_dataset, is_up_to_date
 from flowdistill.fitting.status import read_status
 from flowdistill.labels.listing import listed_recordings
 from flowdistill.runs.layout import RunLayout
 from flowdistill.runs.options import LAST_COMMIT_WITH_EDIT_LOG, FitOptions, LastFit, read_options, write_options
 from flowdistill.runs.spec import FitSpec
+from flowdistill.study.extension import StudyExtension
 from flowdistill.study.relink import apply_relink, plan_relink
 from flowdistill.study.review.session import Session
 from flowdistill.temporal.regions import parse_regions, read_regions, write_regions
@@ -43,7 +45,7 @@ def project(clips: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Non
 
 def configure(labels: str = "run", reset: tuple[str, ...] = (), force: bool = False, **options: object) -> FitSpec:
     """Run the steps of a successful `fit`, except for feature extraction and training."""
-    with PendingSources(Path("run").absolute(), labels, options, reset, force) as sources:
+    with PendingSources(Path("run").absolute(), labels, options, reset, force, StudyExtension()) as sources:
         return sources.commit(RunState(spec=sources.check(1)))
 
 
@@ -216,7 +218,7 @@ def test_a_run_with_an_edit_log_is_refused_so_that_its_labels_are_not_lost() -> 
 
 def test_a_run_that_was_copied_without_its_videos_opens_from_its_cache() -> None:
     spec = configure("clips")
-    assert not is_up_to_date(spec.run)
+    assert not is_up_to_date(spec.run, StudyExtension())
     shutil.rmtree("clips")
     moved = Path("run").rename("moved").absolute()
     opened = open_run(moved)
@@ -231,7 +233,12 @@ def test_a_run_that_was_copied_without_its_videos_opens_from_its_cache() -> None
 def test_a_held_out_set_lowers_the_default_number_of_folds(tmp_path: Path) -> None:
     for subset, num_folds in [("train", 3), ("validation", 2), ("test", 2)]:
         Path("a.csv").write_text(f"path,label,subset\nfall00x.mp4,a,train\nrise00x.mp4,b,{subset}\n")
-        assert infer_dataset(tmp_path / "run", FitOptions(labels=str(tmp_path / "a.csv"))).cross_validation == num_folds
+        assert (
+            infer_dataset(
+                tmp_path / "run", FitOptions(labels=str(tmp_path / "a.csv")), StudyExtension()
+            ).cross_validation
+            == num_folds
+        )
 
 
 def test_every_row_of_a_dataframe_needs_a_video() -> None:
@@ -242,13 +249,13 @@ def test_every_row_of_a_dataframe_needs_a_video() -> None:
 
 def test_a_top_level_folder_is_not_searched_for_the_videos_of_a_dataframe(tmp_path: Path) -> None:
     table = pd.DataFrame({"path": ["/home/ann/a.mp4", "/home/bob/b.mp4"], "label": ["a", "b"]})
-    with PendingSources(tmp_path / "run", table, {}, (), True) as sources:
+    with PendingSources(tmp_path / "run", table, {}, (), True, StudyExtension()) as sources:
         assert sources.options.videos is None
 
 
 def test_new_labels_keep_the_video_folder_unless_they_specify_another(tmp_path: Path) -> None:
     def pending(labels: object, reset: tuple[str, ...] = (), force: bool = True) -> str | None:
-        with PendingSources(tmp_path / "run", labels, {}, reset, force) as sources:
+        with PendingSources(tmp_path / "run", labels, {}, reset, force, StudyExtension()) as sources:
             return sources.options.videos
 
     clips = (tmp_path / "clips").as_posix()

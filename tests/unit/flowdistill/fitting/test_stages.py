@@ -16,6 +16,7 @@ from small_fit import square_frames, write_clips, write_video
 from synthetic_features import motion_spec
 
 from flowdistill import FitResult, RunFeatures, fit, load_model
+from flowdistill.api.runs import open_run
 from flowdistill.encoders.rows import BLOCK_ROWS, RowWriter
 from flowdistill.encoders.store import FeatureStore
 from flowdistill.fitting import history
@@ -34,10 +35,11 @@ from flowdistill.fitting.report import (
     table,
     write_held_out,
 )
-from flowdistill.fitting.run_state import infer_dataset, is_up_to_date, open_run
+from flowdistill.fitting.run_state import infer_dataset, is_up_to_date
 from flowdistill.fitting.status import clear_status, read_status
 from flowdistill.runs.options import FitOptions
 from flowdistill.runs.spec import FeatureRequest
+from flowdistill.study.extension import StudyExtension
 from flowdistill.temporal.agreement_scores import Agreement
 from pipeline_lib.artifacts.checksums import write_checked_json
 from pipeline_lib.artifacts.layout import SUMMARY
@@ -97,9 +99,9 @@ def test_the_evaluation_report_and_history_of_a_clip_model_are_consistent(tmp_pa
     assert history.saved_models(run) == {1: first.weights, 2: second.weights}
     model.export(run / "export", onnx=False)
     assert not history.stale_export_warning(run)
-    assert is_up_to_date(run)
+    assert is_up_to_date(run, StudyExtension())
     history.restore_model(run, 1)
-    assert not is_up_to_date(run)
+    assert not is_up_to_date(run, StudyExtension())
     assert FitResult.load(run) == first
     assert history.stale_export_warning(run)
     assert re.search(r"1 \(current\).* 10 +100\.0 .*\n *2 +\d.* 6 +75\.0 ", history.history_text(run))
@@ -241,7 +243,7 @@ def test_the_methods_text_names_only_the_classes_that_use_a_threshold():
 def test_a_missing_input_is_reported_with_the_flag_that_sets_it(name, flag, tmp_path):
     options = FitOptions(labels=str(tmp_path), **{name: str(tmp_path / "gone")})
     with pytest.raises(UserError, match=rf"gone.*{flag}\b"):
-        infer_dataset(tmp_path / "run", options)
+        infer_dataset(tmp_path / "run", options, StudyExtension())
 
 
 @pytest.mark.parametrize(
@@ -377,7 +379,7 @@ def test_a_folder_that_is_not_a_run_is_refused(tmp_path):
     for function in (fit, open_run, FitResult.load):
         with pytest.raises(UserError, match=r"--output|flowdistill fit"):
             function(tmp_path)
-    assert not is_up_to_date(tmp_path)
+    assert not is_up_to_date(tmp_path, StudyExtension())
 
 
 def test_stored_windows_count_as_done_but_are_deleted_if_their_recording_changes(tmp_path):

@@ -16,6 +16,7 @@ from flowdistill.fitting.recordings.sampling import sample_steps
 from flowdistill.fitting.recordings.timelines import fit_timelines
 from flowdistill.inference import hmm
 from flowdistill.study.codings.store import CodingStore
+from flowdistill.study.extension import StudyExtension
 from flowdistill.study.review.recordings_view import Recordings
 from flowdistill.temporal.colors import PALETTE
 from pipeline_lib.artifacts import fingerprint
@@ -117,7 +118,7 @@ def test_test_labels_do_not_affect_the_weights(fitted: Fitted, tmp_path: Path) -
 @pytest.mark.slow
 def test_held_out_probabilities_are_those_of_the_saved_model_without_the_missing_windows(tmp_path: Path) -> None:
     spec = write_run(tmp_path, pd.concat([events("one.mp4"), events("held.mp4", "test")]), missing=[(23, 28)])
-    fitted = fit_timelines(spec)
+    fitted = fit_timelines(spec, StudyExtension())
     model = FusedModel(fitted.config, fitted.tensors, torch.device("cpu"))
     features = FeatureStore(spec).features(FEATURE.name, ["held"])
     scores = np.stack([model.heads.classify({FEATURE.name: row})["scores"] for row in features])

@@ -12,9 +12,9 @@ from ffmpeg_command import ffmpeg
 from hypothesis import assume, given, settings
 from hypothesis import strategies as st
 from pympi.Elan import Eaf
+from study_files import scan_dataset
 
 from flowdistill.labels.formats import read_rows
-from flowdistill.labels.scan import scan_dataset
 from pipeline_lib.datasets.schema import LabelNotes
 from pipeline_lib.utils.errors import UserError
 

@@ -14,6 +14,7 @@ import pandas as pd
 import pytest
 from ffmpeg_command import ffmpeg
 from pympi.Elan import Eaf
+from study_files import scan_dataset
 
 from flowdistill.__main__ import main
 from flowdistill.fitting.run_state import open_run
@@ -21,10 +22,10 @@ from flowdistill.frames.reader import packet_timing
 from flowdistill.labels.formats import read_rows
 from flowdistill.labels.inventory import build_inventory
 from flowdistill.labels.listing import listed_recordings
-from flowdistill.labels.scan import read_dataset, scan_dataset
+from flowdistill.labels.scan import read_dataset
 from flowdistill.labels.summary import describe_labels
 from flowdistill.runs.dataset import FitDataset
-from flowdistill.study.label_files.reading import read_recordings
+from flowdistill.study.extension import StudyExtension
 from flowdistill.temporal.events import Event, Recording, known
 from flowdistill.temporal.regions import Region, parse_regions, write_regions
 from pipeline_lib.datasets.schema import LabelNotes
@@ -58,6 +59,7 @@ def inventory(dataset: FitDataset, folder: Path) -> None:
         folder,
         folder / "probes.jsonl",
         num_workers=1,
+        source=StudyExtension(),
     )
 
 
@@ -274,7 +276,7 @@ def test_ignored_columns_are_reported_and_can_be_mapped(folder: Path) -> None:
     assert "Ignored" not in summary(table, **columns)
     for kind in ("clips", "recordings"):
         # The config alone must be enough to read the table again.
-        scan = read_dataset(scan_dataset(table, kind, columns).dataset)
+        scan = read_dataset(scan_dataset(table, kind, columns).dataset, StudyExtension())
         assert (scan.videos[0].group, scan.videos[0].subsets) == ("north", ("test",))
     assert_labels_the_white_frames(scan.recordings[0])
     for wrong in ({"group": "place"}, {"place": "site"}):
@@ -864,7 +866,7 @@ def read(originals: Path, tmp_path: Path) -> Read:
         files = {"annotations": {"train": str(path)}, "sheet": str(write(tmp_path / "sheet.csv", *sheet.split()))}
         dataset = FitDataset(format="events", window=2, videos=[str(originals), str(tmp_path)], **files, **settings)
         notes = LabelNotes()
-        return read_recordings(dataset, notes), warned_about(notes)
+        return StudyExtension().recordings(dataset, notes).recordings, warned_about(notes)
 
     return read
 

@@ -5,8 +5,8 @@ from typing import Any
 
 import pytest
 from small_tree import frames_of, write_video
+from study_files import scan_dataset
 
-from flowdistill.labels.scan import scan_dataset
 from pipeline_lib.artifacts.tables import read_table
 from pipeline_lib.config.data import DatasetConfig, Filter
 from pipeline_lib.config.job_specs import ManifestSpec

@@ -12,12 +12,12 @@ from ffmpeg_command import ffmpeg
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 from small_fit import write_video
+from study_files import scan_dataset
 
 from flowdistill.frames.joined_files import ObservationReader
 from flowdistill.frames.repeats import fill_repeats
 from flowdistill.labels.hints import likely_pieces
 from flowdistill.labels.paths import VideoIndex
-from flowdistill.labels.scan import scan_dataset
 from flowdistill.study.sheet import (
     Entry,
     complete_sheet,

@@ -11,11 +11,12 @@ from scipy import stats
 from sklearn.metrics import cohen_kappa_score
 from small_study import BOUTS, coded, ethogram, predicted, recording, runs, trained_by_subject
 
-from flowdistill.study.measures.combine import SPLIT_BY_TIME, Training, combine_results
+from flowdistill.study.measures.combine import Training, combine_results
 from flowdistill.study.measures.ethogram import RaterPair, Track
 from flowdistill.study.measures.icc import intraclass_correlation
 from flowdistill.study.measures.rater_comparison import Comparison, Raters, compare_raters
 from flowdistill.study.measures.results import StudyResults
+from flowdistill.temporal.agreement_scores import SPLIT_BY_TIME
 from flowdistill.temporal.events import Coding, Event, Recording, Span
 from flowdistill.temporal.observation import Observation
 
