@@ -5,8 +5,8 @@
 Run `snakemake --cores all demo` to try it, and `flowdistill list experiments` to see the other targets.
 
 rules/data.smk prepares frames and flow, rules/train.smk trains the models, and rules/evaluate.smk evaluates them.
-Snakemake deletes a job's outputs before it starts the job, so the `output` of each rule is only an empty token file.
-The rule's docstring names the files that it actually reads and writes, relative to the `output` folder of config.yaml.
+Each rule lists its files in `reads` and `writes`, relative to the `output` folder of config.yaml, and runs one module of
+pipeline_lib/stages. Snakemake deletes a job's outputs before it starts the job, so it is given empty tokens instead.
 """
 
 import inspect

@@ -23,9 +23,9 @@ def _run_job(words: list[str]) -> int:
     if words[:1] != ["job"]:
         raise UserError("`python -m pipeline_lib` only runs the workflow's jobs. For commands, use `flowdistill`.")
     require_posix("The training workflow")
-    from pipeline_lib import stages
+    from pipeline_lib.orchestration.runner import run_job
 
-    return stages.run_job(words[1:])
+    return run_job(words[1:])
 
 
 if __name__ == "__main__":

@@ -1,8 +1,9 @@
 """Define the wildcard constraints and input functions that all rules use.
 
-Rules are connected by token files instead of by their results (see `pipeline_lib/artifacts/ledger.py`). If a result is
-up to date, `pipeline_lib/orchestration/reruns.py` requests a token that already exists. Otherwise it requests a new one,
-which makes Snakemake run the job. Tokens are marked `ancient`, so modification times never trigger a rerun.
+`reads` and `writes` connect the rules by token files instead of by their results, and `pipeline_lib/artifacts/ledger.py`
+says why. If a result is up to date, `pipeline_lib/orchestration/reruns.py` requests a token that already exists.
+Otherwise it requests a new one, which makes Snakemake run the job. Tokens are marked `ancient`, so modification times
+never trigger a rerun.
 """
 
 import re
@@ -33,14 +34,6 @@ def none_of(names):
     return rf"(?!(?:{one_of(names)})/)\w+"
 
 
-def motions_of(rule_name):
-    return one_of(name for name in CONFIG.motions if RERUNS.jobs.motion_rules[name] == rule_name)
-
-
-def proposals_of(rule_name):
-    return one_of(name for name in CONFIG.proposals if RERUNS.jobs.proposals_rule(name) == rule_name)
-
-
 wildcard_constraints:
     dataset=one_of(CONFIG.datasets),
     frame_format=one_of(CONFIG.frame_formats),
@@ -55,17 +48,19 @@ wildcard_constraints:
 # Jobs
 
 
-class Artifact:
-    """Provide a rule's inputs, token, log and arguments, given the wildcard patterns of its result and log folder."""
+class RuleFiles:
+    """Collect the patterns of one rule, and provide the functions that Snakemake calls for each of its jobs."""
 
-    def __init__(self, path, *logs):
-        self.pattern = LAYOUT.key(path)
-        self.token = touch(str(LAYOUT.token(self.pattern, "{token}")))
-        self.log = str(LAYOUT.log(*logs, "{token}"))
-        self.inputs = [self.manifests, ancient(self.tokens)]
+    parsing = None
+    """The rule whose directives Snakemake is evaluating. It evaluates them from top to bottom."""
+
+    def __init__(self):
+        self.inputs = None
+        self.outputs = None
+        self.log = ""
 
     def name(self, wildcards):
-        return self.pattern.format(**wildcards)
+        return self.outputs[0].format(**wildcards)
 
     def has_inputs(self, wildcards):
         # On a compute node, the job needs no inputs, because the main Snakemake process has already produced them.
@@ -83,6 +78,51 @@ class Artifact:
     def arguments(self, wildcards, threads):
         num_threads = max(1, threads // CORES_PER_THREAD)
         return RERUNS.arguments(self.name(wildcards), wildcards.token, num_threads, self.log.format(**wildcards))
+
+
+RuleFiles.parsing = RuleFiles()
+
+
+def reads(**patterns):
+    """Declare the results that a rule reads, as paths below the output folder. `*` stands for all shards.
+
+    A name in braces is a wildcard of the output, or else one of the `lookups` of the stage's `plan_job`.
+    """
+    files = RuleFiles.parsing
+    files.inputs = patterns
+    return [files.manifests, ancient(files.tokens)]
+
+
+def writes(*patterns):
+    """Declare the files that a rule writes, as paths below the output folder. Snakemake gets a token in their place."""
+    RuleFiles.parsing.outputs = patterns
+    return touch(str(LAYOUT.token(patterns[0], "{token}")))
+
+
+def log_file(folder):
+    """Declare a rule's folder below logs/, which receives one log per invocation."""
+    RuleFiles.parsing.log = str(LAYOUT.log(folder, "{token}"))
+    return RuleFiles.parsing.log
+
+
+@exit_on_user_error()
+def stage_arguments(stage):
+    """Name the module in pipeline_lib/stages that a rule runs, and return a function that gives its command line."""
+    files = RuleFiles.parsing
+    RuleFiles.parsing = RuleFiles()
+    declared = RERUNS.jobs.rules.get(stage)
+    if declared is None or (declared.inputs, declared.outputs) != (files.inputs, files.outputs):
+        raise UserError(
+            f"The rule of the stage {stage} must be in a file of {INVOCATION.project / 'rules'}, and its `params` must "
+            "follow its `input`, `output` and `log`."
+        )
+    return files.arguments
+
+
+@exit_on_user_error()
+def restore_arguments(wildcards):
+    log = LAYOUT.log("restore", wildcards.artifact, wildcards.token)
+    return RERUNS.arguments(wildcards.artifact, wildcards.token, 1, str(log))
 
 
 def wait_for_manifests(names):

@@ -1,30 +1,24 @@
 """Prepare the data: validate the videos, extract their frames, and compute optical flow and person boxes."""
 
-SHARD = ("{dataset}", "{frame_format}", "{shard}")
-MOTION_SHARD = ("{dataset}", "{frame_format}", "{motion}", "{shard}")
-PROPOSAL_SHARD = ("{dataset}", "{frame_format}", "{proposals}", "{shard}")
+from pipeline_lib.stages import extract_motion, propose
 
-DOWNLOAD = Artifact(LAYOUT.download_summary("{source}"), "download", "{source}")
-VIDEOS = Artifact(LAYOUT.synthetic("{dataset}"), "generate", "{dataset}")
-MANIFEST = Artifact(LAYOUT.summary("{dataset}"), "manifest", "{dataset}")
-FRAMES = Artifact(LAYOUT.frames(*SHARD), "frames", *SHARD)
-MOTION = Artifact(LAYOUT.motion(*MOTION_SHARD), "motion", *MOTION_SHARD)
-STRENGTH = Artifact(LAYOUT.strength(*MOTION_SHARD), "strength", *MOTION_SHARD)
-PROPOSALS = Artifact(LAYOUT.proposals(*PROPOSAL_SHARD), "proposals", *PROPOSAL_SHARD)
+
+def motions_of(rule_name):
+    return one_of(name for name in CONFIG.motions if extract_motion.rule_of(CONFIG, name) == rule_name)
+
+
+def proposals_of(rule_name):
+    return one_of(name for name in CONFIG.proposals if propose.rule_of(CONFIG, name) == rule_name)
 
 
 # This rule runs whenever it is requested, and fetches only what is missing. It has no cache key, because a code edit
 # should never download the videos again.
 rule fetch_videos:
-    """Download the videos of one entry of `downloads`.
-
-    Reads the lists that `downloads.SOURCE` names.
-    Writes its `destination` folder, and downloads/SOURCE/summary.json.
-    """
+    """Download the videos of one entry of `downloads` to its `destination` folder."""
     output:
-        DOWNLOAD.token,
+        writes("downloads/{source}/summary.json"),
     log:
-        DOWNLOAD.log,
+        log_file("download/{source}"),
     wildcard_constraints:
         source=one_of(CONFIG.downloads),
     # Compute nodes are often offline.
@@ -32,28 +26,30 @@ rule fetch_videos:
     conda:
         "../envs/download.yaml"
     params:
-        arguments=lambda wildcards: RERUNS.download_arguments(wildcards.source, DOWNLOAD.log.format(**wildcards)),
+        arguments=lambda wildcards: RERUNS.download_arguments(
+            wildcards.source, str(LAYOUT.log("download", wildcards.source, wildcards.token))
+        ),
     shell:
         "PYTHONSAFEPATH=1 exec python -m pipeline_lib {params.arguments:q} &> {log:q}"
 
 
 rule generate_videos:
-    """Render a synthetic dataset.
-
-    Reads nothing.
-    Writes videos and annotations in media/DATASET/.
-    """
+    """Render a synthetic dataset."""
     input:
-        VIDEOS.inputs,
+        reads(),
     output:
-        VIDEOS.token,
+        writes(
+            "media/{dataset}/synthetic.json",
+            "media/{dataset}/train.csv",
+            "media/{dataset}/validation.csv",
+        ),
     log:
-        VIDEOS.log,
+        log_file("generate/{dataset}"),
     conda:
         "../envs/media.yaml"
     threads: cpu_threads(1, 2)
     params:
-        arguments=VIDEOS.arguments,
+        arguments=stage_arguments("generate"),
     shell:
         "PYTHONSAFEPATH=1 exec python -m pipeline_lib {params.arguments:q} &> {log:q}"
 
@@ -63,81 +59,82 @@ rule generate_videos:
 if FLAGS.is_partial:
 
     rule manifest:
-        """Validate a dataset's videos, and assign them to shards.
-
-        Reads its annotations and videos.
-        Writes manifest.parquet, summary.json and shards/SHARD.json in manifests/DATASET/.
-        """
+        """Validate the videos and annotations that `datasets` names, and assign the videos to shards."""
         input:
-            MANIFEST.inputs,
+            reads(
+                synthetic="media/{dataset}/synthetic.json",
+                parent="manifests/{subset_of}/summary.json",
+            ),
         output:
-            MANIFEST.token,
+            writes(
+                "manifests/{dataset}/summary.json",
+                "manifests/{dataset}/manifest.parquet",
+                "manifests/{dataset}/shards/*.json",
+            ),
         log:
-            MANIFEST.log,
+            log_file("manifest/{dataset}"),
         conda:
             "../envs/media.yaml"
         threads: cpu_threads(1, 2)
         params:
-            arguments=MANIFEST.arguments,
+            arguments=stage_arguments("manifest"),
         shell:
             "PYTHONSAFEPATH=1 exec python -m pipeline_lib {params.arguments:q} &> {log:q}"
 
 else:
 
     checkpoint manifest:
-        """Validate a dataset's videos, and assign them to shards.
-
-        Reads its annotations and videos.
-        Writes manifest.parquet, summary.json and shards/SHARD.json in manifests/DATASET/.
-        """
+        """Validate the videos and annotations that `datasets` names, and assign the videos to shards."""
         input:
-            MANIFEST.inputs,
+            reads(
+                synthetic="media/{dataset}/synthetic.json",
+                parent="manifests/{subset_of}/summary.json",
+            ),
         output:
-            MANIFEST.token,
+            writes(
+                "manifests/{dataset}/summary.json",
+                "manifests/{dataset}/manifest.parquet",
+                "manifests/{dataset}/shards/*.json",
+            ),
         log:
-            MANIFEST.log,
+            log_file("manifest/{dataset}"),
         conda:
             "../envs/media.yaml"
         threads: cpu_threads(1, 2)
         params:
-            arguments=MANIFEST.arguments,
+            arguments=stage_arguments("manifest"),
         shell:
             "PYTHONSAFEPATH=1 exec python -m pipeline_lib {params.arguments:q} &> {log:q}"
 
 
 rule extract_frames:
-    """Decode one shard of videos to JPEG frames.
-
-    Reads manifests/DATASET/shards/SHARD.json and its videos.
-    Writes frames/DATASET/FORMAT/SHARD.h5.
-    """
+    """Decode one shard of videos to JPEG frames."""
     input:
-        FRAMES.inputs,
+        reads(videos="manifests/{dataset}/shards/{shard}.json"),
     output:
-        FRAMES.token,
+        writes("frames/{dataset}/{frame_format}/{shard}.h5"),
     log:
-        FRAMES.log,
+        log_file("frames/{dataset}/{frame_format}/{shard}"),
     conda:
         "../envs/media.yaml"
     threads: shard_threads
     params:
-        arguments=FRAMES.arguments,
+        arguments=stage_arguments("extract_frames"),
     shell:
         "PYTHONSAFEPATH=1 exec python -m pipeline_lib {params.arguments:q} &> {log:q}"
 
 
 rule extract_motion:
-    """Compute the optical flow, or another motion representation, for one shard.
-
-    Reads frames/DATASET/FORMAT/SHARD.h5.
-    Writes motion/DATASET/FORMAT/MOTION/SHARD.h5.
-    """
+    """Compute the optical flow, or another motion representation, for one shard."""
     input:
-        MOTION.inputs,
+        reads(
+            frames="frames/{dataset}/{frame_format}/{shard}.h5",
+            videos="manifests/{dataset}/shards/{shard}.json",
+        ),
     output:
-        MOTION.token,
+        writes("motion/{dataset}/{frame_format}/{motion}/{shard}.h5"),
     log:
-        MOTION.log,
+        log_file("motion/{dataset}/{frame_format}/{motion}/{shard}"),
     wildcard_constraints:
         motion=motions_of("extract_motion"),
     # Teachers cannot start without flow, so it takes priority over training the baselines.
@@ -149,7 +146,7 @@ rule extract_motion:
         launcher=launcher(1),
         gpu_permille=gpu_permille(1),
     params:
-        arguments=MOTION.arguments,
+        arguments=stage_arguments("extract_motion"),
     shell:
         "PYTHONSAFEPATH=1 exec {resources.launcher} -m pipeline_lib {params.arguments:q} &> {log:q}"
 
@@ -172,39 +169,34 @@ use rule extract_motion as extract_motion_on_cpu with:
 
 
 rule motion_strength:
-    """Measure how much each frame moves, for MoDist's sampling.
-
-    Reads motion/DATASET/FORMAT/MOTION/SHARD.h5.
-    Writes SHARD.strength.parquet beside it.
-    """
+    """Measure how much each frame moves, for MoDist's sampling."""
     input:
-        STRENGTH.inputs,
+        reads(motion="motion/{dataset}/{frame_format}/{motion}/{shard}.h5"),
     output:
-        STRENGTH.token,
+        writes("motion/{dataset}/{frame_format}/{motion}/{shard}.strength.parquet"),
     log:
-        STRENGTH.log,
+        log_file("strength/{dataset}/{frame_format}/{motion}/{shard}"),
     priority: 10
     conda:
         "../envs/training.yaml"
     threads: CORES_PER_THREAD
     params:
-        arguments=STRENGTH.arguments,
+        arguments=stage_arguments("motion_strength"),
     shell:
         "PYTHONSAFEPATH=1 exec python -m pipeline_lib {params.arguments:q} &> {log:q}"
 
 
 rule propose:
-    """Propose person boxes on the keyframes of one shard.
-
-    Reads frames/DATASET/FORMAT/SHARD.h5 and the manifest.
-    Writes proposals/DATASET/FORMAT/PROPOSALS/SHARD.parquet.
-    """
+    """Propose person boxes on the keyframes of one shard."""
     input:
-        PROPOSALS.inputs,
+        reads(
+            frames="frames/{dataset}/{frame_format}/{shard}.h5",
+            manifest="manifests/{dataset}/summary.json",
+        ),
     output:
-        PROPOSALS.token,
+        writes("proposals/{dataset}/{frame_format}/{proposals}/{shard}.parquet"),
     log:
-        PROPOSALS.log,
+        log_file("proposals/{dataset}/{frame_format}/{proposals}/{shard}"),
     wildcard_constraints:
         proposals=proposals_of("propose"),
     priority: 1
@@ -215,7 +207,7 @@ rule propose:
         launcher=launcher(1),
         gpu_permille=gpu_permille(1),
     params:
-        arguments=PROPOSALS.arguments,
+        arguments=stage_arguments("propose"),
     shell:
         "PYTHONSAFEPATH=1 exec {resources.launcher} -m pipeline_lib {params.arguments:q} &> {log:q}"
 

@@ -1,26 +1,23 @@
 """Evaluate models and ensembles, and write the report."""
 
-EVALUATION = ("{experiment}", "{split}", "{seed}", "{protocol}")
-EVALUATION_LOG = ("{experiment}", "{split}-{seed}", "{protocol}")
-
-SCORES = Artifact(LAYOUT.scores(*EVALUATION), "evaluate", *EVALUATION_LOG)
-RETRIEVAL = Artifact(LAYOUT.retrieval(*EVALUATION), "retrieve", *EVALUATION_LOG)
-FEATURES = Artifact(LAYOUT.features(*EVALUATION), "features", *EVALUATION_LOG)
-REPORT = Artifact(LAYOUT.report("{target}"), "report", "{target}")
-
 
 rule evaluate_run:
-    """Evaluate a trained network.
-
-    Reads experiments/EXPERIMENT/SPLIT-SEED/weights.safetensors, the manifest, and all shards.
-    Writes scores.h5 and metrics.json in evaluations/EXPERIMENT/SPLIT-SEED/PROTOCOL/.
-    """
+    """Evaluate a trained network."""
     input:
-        SCORES.inputs,
+        reads(
+            weights="experiments/{experiment}/{split}-{seed}/weights.safetensors",
+            manifest="manifests/{dataset}/summary.json",
+            frames="frames/{shard_owner}/{frame_format}/*.h5",
+            motion="motion/{shard_owner}/{frame_format}/{motion}/*.h5",
+            proposals="proposals/{shard_owner}/{frame_format}/{proposals}/*.parquet",
+        ),
     output:
-        SCORES.token,
+        writes(
+            "evaluations/{experiment}/{split}-{seed}/{protocol}/scores.h5",
+            "evaluations/{experiment}/{split}-{seed}/{protocol}/metrics.json",
+        ),
     log:
-        SCORES.log,
+        log_file("evaluate/{experiment}/{split}-{seed}/{protocol}"),
     wildcard_constraints:
         experiment=none_of(PLAN.names_of_stage("ensemble")),
     # Frame extraction could otherwise occupy all cores and leave a GPU idle.
@@ -32,63 +29,91 @@ rule evaluate_run:
         launcher=launcher(1),
         gpu_permille=gpu_permille(1),
     params:
-        arguments=SCORES.arguments,
+        arguments=stage_arguments("evaluate"),
     shell:
         "PYTHONSAFEPATH=1 exec {resources.launcher} -m pipeline_lib {params.arguments:q} &> {log:q}"
 
 
-# Compute nearest-neighbor recall and k-NN accuracy from the same inputs, and write them to retrieval.json.
+# Compute nearest-neighbor recall and k-NN accuracy.
 use rule evaluate_run as retrieve with:
     input:
-        RETRIEVAL.inputs,
+        reads(
+            weights="experiments/{experiment}/{split}-{seed}/weights.safetensors",
+            manifest="manifests/{dataset}/summary.json",
+            frames="frames/{shard_owner}/{frame_format}/*.h5",
+            motion="motion/{shard_owner}/{frame_format}/{motion}/*.h5",
+            proposals="proposals/{shard_owner}/{frame_format}/{proposals}/*.parquet",
+        ),
     output:
-        RETRIEVAL.token,
+        writes("evaluations/{experiment}/{split}-{seed}/{protocol}/retrieval.json"),
     log:
-        RETRIEVAL.log,
+        log_file("retrieve/{experiment}/{split}-{seed}/{protocol}"),
     params:
-        arguments=RETRIEVAL.arguments,
+        arguments=stage_arguments("retrieve"),
 
 
-# Compute one pooled feature vector per video from the same inputs, and write the vectors to features.parquet.
+# Compute one pooled feature vector per video.
 use rule evaluate_run as features with:
     input:
-        FEATURES.inputs,
+        reads(
+            weights="experiments/{experiment}/{split}-{seed}/weights.safetensors",
+            manifest="manifests/{dataset}/summary.json",
+            frames="frames/{shard_owner}/{frame_format}/*.h5",
+            motion="motion/{shard_owner}/{frame_format}/{motion}/*.h5",
+            proposals="proposals/{shard_owner}/{frame_format}/{proposals}/*.parquet",
+        ),
     output:
-        FEATURES.token,
+        writes("evaluations/{experiment}/{split}-{seed}/{protocol}/features.parquet"),
     log:
-        FEATURES.log,
+        log_file("features/{experiment}/{split}-{seed}/{protocol}"),
     params:
-        arguments=FEATURES.arguments,
+        arguments=stage_arguments("features"),
 
 
-# Average the scores of an ensemble's members, and write scores.h5 and metrics.json.
+# Average the scores of an ensemble's members.
 use rule evaluate_run as ensemble with:
+    input:
+        reads(
+            scores="evaluations/{member}/{protocol}/scores.h5",
+            manifest="manifests/{dataset}/summary.json",
+        ),
+    output:
+        writes(
+            "evaluations/{experiment}/{split}-{seed}/{protocol}/scores.h5",
+            "evaluations/{experiment}/{split}-{seed}/{protocol}/metrics.json",
+        ),
+    log:
+        log_file("evaluate/{experiment}/{split}-{seed}/{protocol}"),
     wildcard_constraints:
         experiment=one_of(PLAN.names_of_stage("ensemble")),
     threads: CORES_PER_THREAD
     resources:
         launcher="python",
         gpu_permille=0,
+    params:
+        arguments=stage_arguments("ensemble"),
 
 
 rule write_report:
-    """Write a target's report.
-
-    Reads the manifests, training logs and evaluations of the target's experiments.
-    Writes report/TARGET.html.
-    """
+    """Write a target's report."""
     input:
-        REPORT.inputs,
+        reads(
+            manifests="manifests/{dataset}/summary.json",
+            weights="experiments/{replicate}/weights.safetensors",
+            scores="evaluations/{evaluation}/scores.h5",
+            retrieval="evaluations/{retrieval}/retrieval.json",
+            features="evaluations/{features}/features.parquet",
+        ),
     output:
-        REPORT.token,
+        writes("report/{target}.html"),
     log:
-        REPORT.log,
+        log_file("report/{target}"),
     wildcard_constraints:
         target=r"[\w+]+",
     conda:
         "../envs/report.yaml"
     threads: CORES_PER_THREAD
     params:
-        arguments=REPORT.arguments,
+        arguments=stage_arguments("report"),
     shell:
         "PYTHONSAFEPATH=1 exec python -m pipeline_lib {params.arguments:q} &> {log:q}"

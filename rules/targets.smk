@@ -2,26 +2,22 @@
 
 import sys
 
-STORED = Artifact(LAYOUT.root / "{artifact}", "restore", "{artifact}")
+RESULT_FOLDERS = sorted({stage.outputs[0].partition("/")[0] for stage in RERUNS.jobs.rules.values()})
 
 
 rule restore:
-    """Restore a stored result after the configuration has been changed back.
-
-    Reads .versions/ beside the result.
-    Writes the result at its usual path.
-    """
+    """Restore a result from the .versions/ beside it, after the configuration has been changed back."""
     output:
-        STORED.token,
+        writes("{artifact}"),
     log:
-        STORED.log,
+        log_file("restore/{artifact}"),
     wildcard_constraints:
         token=r"restore-[^/]+",
     localrule: True
     conda:
         "../envs/media.yaml"
     params:
-        arguments=STORED.arguments,
+        arguments=restore_arguments,
     shell:
         "PYTHONSAFEPATH=1 exec python -m pipeline_lib {params.arguments:q} &> {log:q}"
 
@@ -33,7 +29,7 @@ rule file:
     output:
         update(LAYOUT.root / "{file}"),
     wildcard_constraints:
-        file=r"(media|manifests|frames|motion|proposals|experiments|evaluations|report)/.+",
+        file=rf"({one_of(RESULT_FOLDERS)})/.+",
     message:
         "{output} is up to date."
 

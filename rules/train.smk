@@ -3,17 +3,12 @@
 from pipeline_lib.config.experiments import PUBLISHERS
 
 IMPORT_LOG = str(LAYOUT.log("weights", "{source}"))
-WEIGHTS = Artifact(LAYOUT.weights("{experiment}", "{split}", "{seed}"), "train", "{experiment}", "{split}-{seed}")
 
 
 rule import_weights:
-    """Download and convert pretrained weights.
-
-    Reads the publisher's checkpoint.
-    Writes imported/SOURCE.safetensors. Unlike in the other rules, this file is the declared output.
-    """
+    """Download and convert pretrained weights. This rule has no cache key, so its output is an ordinary file."""
     output:
-        LAYOUT.imported("{source}"),
+        LAYOUT.root / "imported/{source}.safetensors",
     log:
         IMPORT_LOG,
     wildcard_constraints:
@@ -31,21 +26,33 @@ rule import_weights:
         "PYTHONSAFEPATH=1 exec python -m pipeline_lib {params.arguments:q} &> {log:q}"
 
 
-rule train_teacher:
-    """Train a network, or resume its training.
+rule distill:
+    """Train a student to match its teacher, or resume from the checkpoints/ beside its weights.
 
-    Reads the manifest, all frames or motion shards, the teacher's weights and the initial weights, if any.
-    Writes experiments/EXPERIMENT/SPLIT-SEED/weights.safetensors and metrics.jsonl, and checkpoints/ while it runs.
+    An experiment reads only the inputs that it needs. `shard_owner` is the dataset, or the one that it is a subset of.
     """
     input:
-        WEIGHTS.inputs,
+        reads(
+            manifest="manifests/{dataset}/summary.json",
+            frames="frames/{shard_owner}/{frame_format}/*.h5",
+            motion="motion/{shard_owner}/{frame_format}/{motion}/*.h5",
+            strength="motion/{shard_owner}/{frame_format}/{motion}/*.strength.parquet",
+            proposals="proposals/{shard_owner}/{frame_format}/{proposals}/*.parquet",
+            teacher="experiments/{teacher}/weights.safetensors",
+            init_from="experiments/{init_from}/weights.safetensors",
+            pretrained="imported/{pretrained}.safetensors",
+        ),
     output:
-        WEIGHTS.token,
+        writes(
+            "experiments/{experiment}/{split}-{seed}/weights.safetensors",
+            "experiments/{experiment}/{split}-{seed}/metrics.jsonl",
+            "experiments/{experiment}/{split}-{seed}/specification.json",
+        ),
     log:
-        WEIGHTS.log,
+        log_file("train/{experiment}/{split}-{seed}"),
     wildcard_constraints:
-        experiment=one_of(PLAN.names_of_stage("train_teacher")),
-    # Teachers go first because students depend on them. Shorter jobs, such as fine-tuning, fill the gaps.
+        experiment=one_of(PLAN.names_of_stage("distill")),
+    # Students and their teachers take longest, so they go first. Fine-tuning and baselines fill the gaps.
     priority: 10
     conda:
         "../envs/training.yaml"
@@ -55,28 +62,28 @@ rule train_teacher:
         launcher=lambda wildcards: launcher(training_gpus(wildcards)),
         gpu_permille=lambda wildcards: gpu_permille(training_gpus(wildcards)),
     params:
-        arguments=WEIGHTS.arguments,
+        arguments=stage_arguments("train"),
     shell:
         "PYTHONSAFEPATH=1 exec {resources.launcher} -m pipeline_lib {params.arguments:q} &> {log:q}"
 
 
-use rule train_teacher as train_baseline with:
+use rule distill as train_baseline with:
     wildcard_constraints:
         experiment=one_of(PLAN.names_of_stage("train_baseline")),
     priority: 8
 
 
-use rule train_teacher as pretrain with:
+use rule distill as pretrain with:
     wildcard_constraints:
         experiment=one_of(PLAN.names_of_stage("pretrain")),
 
 
-use rule train_teacher as distill with:
+use rule distill as train_teacher with:
     wildcard_constraints:
-        experiment=one_of(PLAN.names_of_stage("distill")),
+        experiment=one_of(PLAN.names_of_stage("train_teacher")),
 
 
-use rule train_teacher as finetune with:
+use rule distill as finetune with:
     wildcard_constraints:
         experiment=one_of(PLAN.names_of_stage("finetune")),
     priority: 5

@@ -92,19 +92,19 @@ def features(
     protocol: common.Protocol = None,
 ) -> None:
     """Write an experiment's pooled features and their t-SNE embedding to a Parquet file."""
-    from pipeline_lib import stages
+    from pipeline_lib.stages import features as stage
 
     spec = options.replicate.stored_features(options.protocol(protocol, "visualization_protocol"), endpoint)
-    stages.features(spec, options.layout.root, options.output, options.num_workers)
+    stage.run(spec, options.layout.root, options.output, options.num_workers)
 
 
 @analyze.command()
 def retrieval(options: common.ReplicateOptions, protocol: common.Protocol = None) -> None:
     """Compute recall@k and k-NN accuracy, with validation videos as queries and training videos as the gallery."""
-    from pipeline_lib import stages
+    from pipeline_lib.stages import retrieve as stage
 
     spec = options.replicate.evaluation(options.protocol(protocol, "retrieval"))
-    stages.retrieve(spec, options.layout.root, options.output, options.num_workers)
+    stage.run(spec, options.layout.root, options.output, options.num_workers)
 
 
 @dataclass(kw_only=True)

@@ -1,4 +1,4 @@
-"""Assemble the Typer app. Workflow jobs bypass it: see ``pipeline_lib.stages``."""
+"""Assemble the Typer app. Workflow jobs bypass it: see ``pipeline_lib.orchestration.runner``."""
 
 import os
 from typing import Annotated, Any

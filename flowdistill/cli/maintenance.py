@@ -30,7 +30,7 @@ def download(
     The exit status is not 0 if any item has failed, now or earlier.
     """
     from pipeline_lib.orchestration.reruns import Reruns
-    from pipeline_lib.stages import run_job
+    from pipeline_lib.orchestration.runner import run_job
 
     plan = config.plan
     downloads = plan.configuration.downloads

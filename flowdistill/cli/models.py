@@ -25,8 +25,8 @@ def train(
     --set also accepts keys of the experiment, such as recipe.steps=20.
     With --set or --overfit, the model is saved under trials/ in the output folder.
     """
-    from pipeline_lib import stages
     from pipeline_lib.orchestration.runtime.invocations import registered_command
+    from pipeline_lib.stages import train as stage
 
     options.plan, name = common.plan_experiment(
         options.experiment, options.project, options.configfiles or (), options.settings or ()
@@ -38,19 +38,19 @@ def train(
     logger.info(f"{replicate} → {output}")
     reads = [layout.summary(replicate.dataset), *replicate.training_shards, *replicate.source_weights]
     with registered_command(layout, reads, output / WEIGHTS):
-        return stages.train(replicate.training, layout.root, output, options.num_workers, overfit)
+        return stage.run(replicate.training, layout.root, output, options.num_workers, overfit)
 
 
 def evaluate(options: common.ReplicateOptions, protocol: common.Protocol = None) -> None:
     """Evaluate a trained model, and write scores.h5 and metrics.json."""
-    from pipeline_lib import stages
     from pipeline_lib.orchestration.runtime.invocations import registered_command
+    from pipeline_lib.stages import evaluate as stage
 
     replicate = options.replicate
     spec = replicate.evaluation(options.protocol(protocol))
     output = options.output or options.layout.evaluation(*spec.path_parts)
     with registered_command(options.layout, [replicate.weights, *replicate.evaluation_shards], output / SCORES):
-        stages.evaluate(spec, options.layout.root, output, options.num_workers)
+        print(stage.describe(stage.run(spec, options.layout.root, output, options.num_workers)))
 
 
 def export(
@@ -116,9 +116,9 @@ def import_weights(
     root: common.Root = common.DEFAULT_ROOT,
 ) -> None:
     """Convert a pretrained checkpoint into weights that experiments can be initialized from."""
-    from pipeline_lib import stages
     from pipeline_lib.orchestration.load_config import value_of
     from pipeline_lib.orchestration.runtime.invocations import registered_command
+    from pipeline_lib.stages import import_weights as stage
 
     options = {}
     for pair in option or ():
@@ -130,4 +130,4 @@ def import_weights(
     # An active run may be waiting for a new file, so only replacing a file can conflict with it.
     output = output or Layout(root).imported(source)
     with registered_command(Layout.above(output) or Layout(root), [], output) if output.exists() else nullcontext():
-        stages.import_weights(source, root, output, file, model, options, modality, offline)
+        stage.run(source, root, output, file, model, options, modality, offline)

@@ -10,8 +10,9 @@ Scoped versions apply to a subset of a stage's jobs, so a fix to one objective o
 - ``train:class_weights``: the training jobs that enable this option;
 - ``train:optimizer.name=adamw``: the training jobs that set this option to this value, which is not its default.
 
-A stage's sources are its entry modules, everything they import from the two packages, and the files that a module
-lists in ``DATA_FILES``. Hashes cover syntax trees without docstrings, and do not depend on the Python version.
+A stage's sources are its ``run`` function and entry modules, everything they import from the two packages, and the
+files that a module lists in ``DATA_FILES``.
+Hashes cover syntax trees without docstrings, and do not depend on the Python version.
 """
 
 import argparse
@@ -42,9 +43,12 @@ MARK = "EXCLUDE_FROM_FINGERPRINT"
 # Marks an entry module that belongs to a plug-in instead of this package.
 PLUGIN_PREFIX = "plugin/"
 
+_STAGES = "pipeline_lib.stages"
+
 # Every stage imports the config modules, so each of their top-level definitions counts as a source of its own
-# (``module:name``). Otherwise an edit to an objective's config would extract all frames again.
-_CONFIG_PREFIX = "pipeline_lib.config."
+# (``module:name``). Otherwise an edit to an objective's config would extract all frames again. In a stage's module, the
+# same separates ``run`` from the planning.
+_SPLIT_PREFIXES = ("pipeline_lib.config.", f"{_STAGES}.")
 _HASH_LENGTH = 16
 
 
@@ -102,13 +106,13 @@ def _analyze(module: str, path: Path, source: bytes) -> dict[str, Any]:
     imports = list(_imports(tree, path))
     statements = {_defined_name(statement): statement for statement in tree.body}
     sources = {"": [digest(_canonical(tree)), sorted({origin for _, origin in imports})]}
-    if module.startswith(_CONFIG_PREFIX):
-        origins = dict(imports) | {name: f"{module}:{name}" for name in statements if name}
+    if module.startswith(_SPLIT_PREFIXES):
+        origins = [*imports, *((name, f"{module}:{name}") for name in statements if name)]
         body = [statement for statement in tree.body if not isinstance(statement, ast.Import | ast.ImportFrom)]
         for name in {"", *statements}:
             nodes = [statement for statement in body if _defined_name(statement) == name]
             names = {child.id for node in nodes for child in ast.walk(node) if isinstance(child, ast.Name)}
-            used = sorted(origins[used] for used in names & origins.keys())
+            used = sorted({origin for alias, origin in origins if alias.partition(".")[0] in names})
             sources[name] = [digest([_canonical(nodes), used]), used]
 
     files = statements.get("DATA_FILES")
@@ -228,7 +232,10 @@ def code_identity(stage: str, modules: Iterable[str], parameters: Mapping[str, A
     """
     lock = read_lock()
     modules = tuple(modules)
-    hashes = source_hashes(module for module in modules if not module.startswith(PLUGIN_PREFIX))
+    entries = [module for module in modules if not module.startswith(PLUGIN_PREFIX)]
+    if module_file(f"{_STAGES}.{stage}"):
+        entries.append(f"{_STAGES}.{stage}:run")
+    hashes = source_hashes(entries)
     for module in modules:
         if module.startswith(PLUGIN_PREFIX):
             hashes |= plugin_hashes(module.removeprefix(PLUGIN_PREFIX))

@@ -1,8 +1,8 @@
 """Turn the configuration into the jobs that Snakemake schedules.
 
-Start with ``plan`` and ``replicate``, which the rules query. ``load_config`` merges the YAML files, ``jobs`` describes
-each job, and ``reruns`` decides whether it has to run. ``checks`` finds errors before the first job starts, and
-``runtime`` manages the Snakemake process.
+Start with ``plan`` and ``replicate``, which the rules query. ``load_config`` merges the YAML files, ``jobs`` builds
+each job from its rule (``rule_files``), ``reruns`` decides whether it has to run, and ``runner`` runs it. ``checks``
+finds errors before the first job starts, and ``runtime`` manages the Snakemake process.
 
 A *replicate* is an experiment with one split and seed, and an *invocation* is one start of Snakemake.
 """

@@ -110,7 +110,7 @@ class Reruns:
 
     def rule(self, name: str) -> str:
         """Return the name of the rule that makes an artifact."""
-        return self.jobs.rule(self.job(name))
+        return self.build(name).rule
 
     def is_forced(self, name: str) -> bool:
         """Return whether the command line asks to recompute an artifact even if it is up to date."""
@@ -120,7 +120,7 @@ class Reruns:
 
     def job(self, name: str) -> Job:
         """Return the job that makes an artifact."""
-        return self.build(name)[0]
+        return self.build(name).job
 
     def _upstream(self, name: str) -> tuple[str, ...]:
         return tuple(dict.fromkeys(other for source in self.job(name).inputs for other in source.names))
@@ -352,7 +352,7 @@ class Reruns:
             fields = {"name": name, "description": decision.description, "log": log}
             return [*head, json.dumps(fields | {"shared_store": store if decision.is_shared else None})]
 
-        job, words = self.build(name)
+        job, words, _ = self.build(name)
         words = [str(threads) if word == THREADS else word for word in words]
         # A later target may have asked for another motion of the same flow after the token was named.
         motions = dict.fromkeys([*token.split("+")[1:], *self._same_flow(name)])

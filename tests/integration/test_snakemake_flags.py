@@ -102,11 +102,11 @@ def test_a_graph_shows_the_dependencies_and_runs_nothing(sources: Project, optio
 def test_forcerun_updates_the_dependents_of_a_new_result_in_the_same_run(project: Project) -> None:
     # Make training give different results, as it would on a GPU. This module is not part of any job's key.
     project.edit(
-        "pipeline_lib/stages.py",
-        "    return train(",
+        "pipeline_lib/orchestration/runner.py",
+        "    result = validate_call(",
         "    from torch.optim.optimizer import register_optimizer_step_post_hook\n"
         "    register_optimizer_step_post_hook(lambda self, *_: self.param_groups[0]['params'][0].data.mul_(1.01))\n"
-        "    return train(",
+        "    result = validate_call(",
     )
     results = computed(project, "demo", options=("--forcerun", "distill"))
     assert {str(Path(path).parent.relative_to("output")) for path in results} == STUDENT_AND_FOLLOWERS

@@ -27,7 +27,8 @@ from snakemake.cli import get_argument_parser
 from flowdistill.cli.app import app
 from pipeline_lib.config.root import Config
 from pipeline_lib.orchestration.plan import Plan, load_plan
-from pipeline_lib.stages import stage_parser
+from pipeline_lib.orchestration.runner import stage_parser
+from pipeline_lib.stages import stage_names
 from pipeline_lib.utils.errors import UserError
 
 pytestmark = pytest.mark.slow
@@ -114,7 +115,7 @@ def root_command() -> Any:
 
 def check_flowdistill(words: Sequence[str], plan: Plan) -> None:
     if words and words[0] == "job":
-        parsed(stage_parser(), words[1:])
+        parsed(stage_parser(stage_names()), words[1:])
         return
     command = root_command()
     while words and hasattr(command, "commands") and not words[0].startswith("-"):

@@ -26,7 +26,7 @@ from safetensors.torch import save_file
 from flowdistill.__main__ import main
 from flowdistill.cli.app import app
 from pipeline_lib.orchestration.plan import load_plan
-from pipeline_lib.stages import STAGES
+from pipeline_lib.stages import stage_names
 from pipeline_lib.synthetic.stage import video_path
 
 OVERLAY = """
@@ -97,7 +97,7 @@ CASES = {
     ),
     "job motion-strength": Case("--motion {motion_shard} --output strength.parquet", MOTION, "strength.*"),
     "job propose": Case(
-        "--spec {proposals} --frames boxes.h5 --manifest boxes --output proposals.parquet",
+        "--spec {proposals} --frames boxes.h5 --manifest boxes/summary.json --output proposals.parquet",
         writes="proposals.parquet",
         prepare=(
             "job generate --spec {generate_boxes} --output {media_boxes}",
@@ -298,7 +298,7 @@ def project_with_hub(repository: Path, url: str, tmp_path_factory: pytest.TempPa
 
 
 def test_every_command_has_a_case():
-    names = [f"job {stage}" for stage in STAGES]
+    names = [f"job {stage}".replace("_", "-") for stage in stage_names()]
     for name, command in typer.main.get_command(app).commands.items():
         names += [f"{name} {child}" for child in getattr(command, "commands", ())] or [name]
     assert sorted(CASES) == sorted(names)

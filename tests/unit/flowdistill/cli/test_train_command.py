@@ -10,7 +10,6 @@ from packed_set import make_packed_set
 
 from flowdistill.__main__ import main
 from flowdistill.cli.common import plan_experiment
-from pipeline_lib import stages
 from pipeline_lib.config.objectives import Classification
 from pipeline_lib.orchestration.load_config import split_settings
 from pipeline_lib.orchestration.plan import load_plan
@@ -27,8 +26,9 @@ def test_an_experiment_name_resolves_to_the_same_spec_as_in_the_workflow(
     repository: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     plan, calls = load_plan(repository), []
+    monkeypatch.setattr("pipeline_lib.stages.evaluate.describe", str)
     for stage in ("train", "evaluate"):
-        monkeypatch.setattr(stages, stage, lambda spec, root, *_: calls.append((spec, root)))
+        monkeypatch.setattr(f"pipeline_lib.stages.{stage}.run", lambda spec, root, *_: calls.append((spec, root)))
     assert main(["train", "--project", str(repository), "--experiment", "baseline_demo", "--seed", "1"]) == 0
     assert main(["evaluate", "--project", str(repository), "--experiment", "d3d_demo", "--root", "elsewhere"]) == 0
     assert calls == [

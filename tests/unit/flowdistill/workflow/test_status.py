@@ -16,8 +16,8 @@ from flowdistill.workflow.status import JobState, invocation_paths, target_paths
 from pipeline_lib.artifacts.job_status import JobStatus
 from pipeline_lib.orchestration.plan import Plan, load_plan
 from pipeline_lib.orchestration.reruns import Reruns
+from pipeline_lib.orchestration.runner import run_job
 from pipeline_lib.orchestration.runtime.invocations import registered, workflow_record
-from pipeline_lib.stages import run_job
 from pipeline_lib.utils.gpu import GPU_WARNING
 
 

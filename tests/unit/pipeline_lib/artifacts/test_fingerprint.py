@@ -250,7 +250,7 @@ def test_the_package_has_no_relative_or_unexpected_dynamic_imports() -> None:
     # proposal sources, motion methods, networks, tasks and objectives). The report also builds networks to count their
     # parameters, but it reruns whenever their weights change.
     known = {"plugins.py"}
-    known |= {"datasets", "motion", "models", "tasks", "training", "report"}
+    known |= {"datasets", "motion", "models", "tasks", "training", "report", "stages"}
     assert dynamic <= known
 
 

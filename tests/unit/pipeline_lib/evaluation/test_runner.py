@@ -20,7 +20,7 @@ from pipeline_lib.config.job_specs import EnsembleSpec, EvaluationSpec
 from pipeline_lib.evaluation import evaluate as runner
 from pipeline_lib.evaluation.ensemble import evaluate_ensemble
 from pipeline_lib.loading import eval_clips as protocol_clips
-from pipeline_lib.stages import describe
+from pipeline_lib.stages.evaluate import describe
 from pipeline_lib.tasks import base
 from pipeline_lib.tasks.classification.scores import ScoreFile
 from pipeline_lib.tasks.files import manifest_hash

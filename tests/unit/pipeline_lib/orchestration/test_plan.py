@@ -266,7 +266,7 @@ def test_a_target_depends_on_the_datasets_of_all_upstream_experiments(planned: A
 def test_the_intermediates_of_a_target_include_the_teachers_shards(
     planned: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("pipeline_lib.orchestration.jobs.check_data", lambda *_: None)
+    monkeypatch.setattr("pipeline_lib.stages.manifest.check_data", lambda *_: None)
     plan = planned()
     reruns = Reruns(plan)
     names = reruns.closure([reruns.jobs.name(plan.replicate("d3d_ucf101", 1, 0).weights)])

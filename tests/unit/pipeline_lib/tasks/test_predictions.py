@@ -16,7 +16,7 @@ from pipeline_lib.artifacts.tables import write_table
 from pipeline_lib.config.experiments import EvalConfig
 from pipeline_lib.config.job_specs import EvaluationSpec
 from pipeline_lib.evaluation.evaluate import evaluate
-from pipeline_lib.stages import describe
+from pipeline_lib.stages.evaluate import describe
 from pipeline_lib.tasks.classification.scores import ScoreFile
 
 EXPORT = ("analyze", "export-predictions")

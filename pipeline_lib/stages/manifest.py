@@ -1,0 +1,58 @@
+"""Validate a dataset's videos, and assign them to shards."""
+
+from collections.abc import Mapping
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from pydantic import Json, PositiveInt
+
+from pipeline_lib.artifacts.ledger import EVERYTHING, read_state
+from pipeline_lib.config import stage_modules
+from pipeline_lib.config.base import non_default
+from pipeline_lib.config.data import check_data
+from pipeline_lib.config.job_specs import ManifestSpec
+from pipeline_lib.stages import JobPlan
+
+if TYPE_CHECKING:
+    from pipeline_lib.orchestration.jobs import Jobs
+
+
+def plan_job(jobs: "Jobs", wildcards: Mapping[str, str]) -> JobPlan:
+    """Plan a manifest. Videos that no job makes enter its key through a listing of their folders."""
+    from pipeline_lib.datasets.matching import videos_fingerprint
+
+    name = wildcards["dataset"]
+    check_data(f"The manifest of {name}", [name], jobs.config.datasets)
+    spec = jobs.plan.manifest(name)
+    dataset = spec.dataset
+    is_synthetic = name in jobs.plan.synthetic_names
+
+    parameters = non_default(spec)
+    if dataset.subset_of is None and not is_synthetic:
+        roots = [*dataset.videos, *dataset.replacements]
+        try:
+            parameters["videos"] = videos_fingerprint(roots, dataset.format_entry.folders_of_frames, jobs.scan_timeout)
+        except TimeoutError:
+            jobs.unscanned.append(name)
+            recorded = read_state(jobs.layout, jobs.name(jobs.layout.summary(name))).description
+            parameters["videos"] = recorded.get("parameters", {}).get("videos")
+
+    return JobPlan(
+        parameters,
+        {"spec": spec},
+        lookups={"subset_of": dataset.subset_of},
+        unused=[] if is_synthetic else ["synthetic"],
+        parts={"parent": [EVERYTHING]},
+        modules=stage_modules.manifest_modules(dataset),
+        files={path: path for path in jobs.plan.annotation_files(name)},
+    )
+
+
+def run(spec: Json[ManifestSpec], output: Path, threads: PositiveInt = 1) -> None:
+    """Build a dataset's manifest, summary and shard lists."""
+    from pipeline_lib.manifest.build import build_manifest, build_subset
+
+    is_subset = spec.dataset.subset_of is not None
+    summary = build_subset(spec, output) if is_subset else build_manifest(spec, output, threads)
+    counts = ", ".join(f"{count} {status}" for status, count in summary["status"].items())
+    print(f"{spec.name}: {counts}; digest {summary['digest'][:12]}; {output}")

@@ -1,0 +1,47 @@
+"""Propose person boxes on the keyframes of one shard."""
+
+from collections.abc import Mapping
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from pydantic import Json
+
+from pipeline_lib.config import stage_modules
+from pipeline_lib.config.base import non_default
+from pipeline_lib.config.job_specs import ProposalsSpec
+from pipeline_lib.config.proposals import BoxFile, TorchvisionDetector
+from pipeline_lib.config.root import Config
+from pipeline_lib.stages import JobPlan
+
+if TYPE_CHECKING:
+    from pipeline_lib.orchestration.jobs import Jobs
+
+
+def rule_of(config: Config, name: str) -> str:
+    """Return the rule for a source of proposals."""
+    return "propose" if config.proposals[name].source == "torchvision" else "propose_without_detector"
+
+
+def plan_job(jobs: "Jobs", wildcards: Mapping[str, str]) -> JobPlan:
+    """Plan a shard of proposals. A file of boxes or weights counts by its content, and not by its path."""
+    name = wildcards["proposals"]
+    proposals = jobs.config.proposals[name]
+    file = None
+    if isinstance(proposals, BoxFile):
+        file = Path(proposals.path).expanduser()
+    elif isinstance(proposals, TorchvisionDetector):
+        file = proposals.weights_file
+    return JobPlan(
+        non_default(proposals, {"path"}),
+        {"spec": jobs.plan.proposals(wildcards["dataset"], wildcards["frame_format"], name)},
+        modules=stage_modules.proposal_modules(proposals),
+        files={} if file is None else {f"proposals.{name}": str(file)},
+        rule=rule_of(jobs.config, name),
+    )
+
+
+def run(spec: Json[ProposalsSpec], frames: Path, manifest: Path, output: Path) -> None:
+    """Compute the box proposals of one frames shard. --manifest names the summary.json of its dataset."""
+    from pipeline_lib.tasks.detection.proposals import propose
+
+    propose(spec, frames, manifest.parent, output)

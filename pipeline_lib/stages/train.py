@@ -1,0 +1,75 @@
+"""Train one replicate of an experiment."""
+
+import os
+from collections.abc import Mapping
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Literal
+
+from pydantic import Json, PositiveInt
+
+from pipeline_lib.config import stage_modules
+from pipeline_lib.config.experiments import IMPORTED
+from pipeline_lib.config.job_specs import TrainingSpec
+from pipeline_lib.stages import JobPlan
+
+if TYPE_CHECKING:
+    from pipeline_lib.orchestration.jobs import Jobs
+
+
+def plan_job(jobs: "Jobs", wildcards: Mapping[str, str]) -> JobPlan:
+    """Plan a training, which depends only on those subsets of the manifest that it reads."""
+    from pipeline_lib.models.pretrained.hub import local_files
+
+    replicate = jobs.replicate(wildcards)
+    spec = replicate.training
+    subsets = [*spec.subsets, "validation"] if spec.recipe.val_every else spec.subsets
+    lookups = {
+        "dataset": replicate.dataset,
+        "shard_owner": replicate.shard_owner,
+        "frame_format": spec.frame_format,
+        "motion": replicate.motion if replicate.reads_motion else None,
+        "proposals": spec.objective.learned_boxes.proposals,
+        "teacher": replicate.teacher,
+        "init_from": [source for source in (replicate.init_from, replicate.flow_init_from) if source is not None],
+        "pretrained": [name.removeprefix(IMPORTED) for name in replicate.imported_weights],
+    }
+    options = {
+        "spec": spec,
+        "activation_checkpointing": spec.hardware.activation_checkpointing,
+        "runtime_options": spec.recipe.runtime_options,
+    }
+    backbone = local_files(spec.model.options["backbone"]) if spec.model.name == "hub" else []
+    return JobPlan(
+        spec.identity,
+        options,
+        lookups,
+        unused=[] if spec.objective.needs_strength else ["strength"],
+        parts={"manifest": [f"{subset} videos of split {spec.split}" for subset in subsets]},
+        modules=stage_modules.training_modules(spec),
+        files={f"backbone/{path.name}": str(path) for path in backbone},
+        rule=spec.stage,
+    )
+
+
+def run(
+    spec: Json[TrainingSpec],
+    root: Path,
+    output: Path,
+    num_workers: int | None = None,
+    overfit: PositiveInt | None = None,
+    activation_checkpointing: Literal["auto", "always", "never"] | None = None,
+    runtime_options: Json[dict[str, Any]] | None = None,
+) -> int:
+    """Train a model, or resume from its latest checkpoint."""
+    from pipeline_lib.training.train import train
+
+    # These options do not affect the weights, so they are passed separately to keep them out of the cache key.
+    recipe = spec.recipe.model_copy(update=runtime_options)
+    hardware = spec.hardware
+    if activation_checkpointing is not None:
+        hardware = hardware.model_copy(update={"activation_checkpointing": activation_checkpointing})
+    if hardware.deterministic:
+        # cuBLAS reads this at start-up. Without it the order of summation can vary.
+        os.environ.setdefault("CUBLAS_WORKSPACE_CONFIG", ":4096:8")
+    spec = spec.model_copy(update={"hardware": hardware, "recipe": recipe})
+    return train(spec, root, output, num_workers, overfit)
