@@ -267,10 +267,11 @@ class Recipe(Section):
     keep_checkpoints: PositiveInt = Field(default=2, exclude=True)
     """Number of most recent checkpoints to keep, in addition to the best one."""
     val_every: NonNegativeInt | None = None
-    """Validation interval in steps. 0 disables validation. Null validates ten times per run on a fixed sample of the
-    validation subset, for monitoring only and at no more than 2% of the training cost."""
+    """Validation interval in steps. 0 disables validation. Null validates three to ten times for monitoring only,
+    unless the whole training has fewer than 500 clips."""
     validation_videos: PositiveInt | None = None
-    """With ``val_every``: number of videos to validate on, with one center clip each. Null uses all."""
+    """Maximum number of videos to validate on, with one center clip each. The sample is the same for all experiments
+    and seeds. Null uses all videos with ``val_every``, and up to 1,000 without it."""
     final_weights: Literal["last", "best"] = "last"
     """Which weights to save. ``best`` selects the checkpoint with the lowest validation loss or, without validation,
     the lowest training loss."""

@@ -29,7 +29,7 @@ from pipeline_lib.loading.dataset import (
 )
 from pipeline_lib.loading.index import ClipIndex, build_index
 from pipeline_lib.objectives.base import TrainingObjective
-from pipeline_lib.training.validation import curve_videos
+from pipeline_lib.training.validation import validates
 from pipeline_lib.utils.caches import local_disk_folder
 from pipeline_lib.utils.errors import UserError
 
@@ -191,7 +191,7 @@ def open_val_index(spec: TrainingSpec, layout: Layout) -> ClipIndex | None:
     """
     recipe = spec.recipe
     task = spec.objective.task
-    if task is None or not (recipe.val_every or curve_videos(recipe)):
+    if task is None or not validates(recipe):
         return None
 
     reads_motion = "flow" in eval_modalities(task, spec.modality)

@@ -198,9 +198,10 @@ class MetricsLog:
         """Log the metrics of a validation, and show the main one in the progress bar."""
         self.write(step, values)
         # Each task lists its main metric right after the loss.
-        name = next((name for name in values if name != "validation_loss"), None)
-        if name is not None:
-            self._validation = f"{name.replace('validation_', 'val ')} {values[name]:.3g}, "
+        names = [name for name in values if name not in ("validation_loss", "validation_videos")]
+        for name in names[:1]:
+            label = name.replace("validation_", "val ")
+            self._validation = f"{label} {values[name]:.3g} on {values['validation_videos']} videos, "
 
     def state(self) -> dict[str, Any]:
         """Write the file and return the state to checkpoint. Call on rank 0 only."""

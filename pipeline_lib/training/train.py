@@ -293,9 +293,7 @@ def _build_trainer(
     validation = None
     if validation_index is not None:
         task = load_task(spec.objective.task or "classification")
-        validation = Validation(
-            validation_index, recipe, task, spec.modality, spec.seed, plan.micro_batch, ranks, workers
-        )
+        validation = Validation(validation_index, recipe, task, spec.modality, plan.micro_batch, ranks, workers)
 
     # Set up checkpointing and logging.
     checkpoints = Checkpoints(output / "checkpoints", stage.record["digest"], recipe.keep_checkpoints)

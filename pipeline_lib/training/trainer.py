@@ -250,7 +250,7 @@ class Trainer:
 
     def _validate(self) -> bool:
         """Validate if due. Return True if the result takes part in model selection."""
-        if self.validation is None or not self.validation.is_due(self.step):
+        if self.validation is None or self.step not in self.validation.steps:
             return False
         module = self.eval_module
         # Switch modes on the wrapper, which knows which submodules must stay in eval mode during training.

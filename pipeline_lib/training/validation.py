@@ -1,10 +1,12 @@
 """Validation during training, on one center clip per video.
 
-If ``recipe.val_every`` is set, the results can be used for model selection. By default a small sample of the
-validation subset is evaluated for a monitoring-only curve, which makes overfitting visible.
+If ``recipe.val_every`` is set, the results can be used for model selection. By default they only give a curve
+for monitoring, which makes overfitting visible.
 """
 
 import hashlib
+import math
+from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
@@ -15,50 +17,53 @@ from pipeline_lib.config.experiments import EvalConfig
 from pipeline_lib.config.registry import eval_modalities
 from pipeline_lib.config.training import Recipe
 from pipeline_lib.loading.index import ClipIndex
-from pipeline_lib.loading.sampling import VALIDATION, generator
 from pipeline_lib.models.build import autocast
 from pipeline_lib.tasks.base import Task, video_outputs
 from pipeline_lib.utils.distributed import DistContext
 
 CENTER_CLIP = EvalConfig(num_clips=1)
 
-CURVE_CHECKS = 10
-"""Number of evaluations per run for the monitoring curve."""
-CLIPS_PER_CURVE_VIDEO = 200
-"""Training clips per validation video in the monitoring curve.
-
-All evaluations together then cover at most 5% as many clips as training. Decoding and the forward pass take about 40%
-of training time (measured on the demo runs), so the overhead is at most about 2%.
-"""
-CURVE_VIDEOS = (8, 256)
-"""Minimum and maximum number of videos for the curve. Runs too short to reach the minimum have no curve."""
+MAX_CURVE_VIDEOS = 1000
+"""The monitoring curve uses a validation subset of up to this many videos whole, and a sample of a larger one."""
+CURVE_POINTS = (3, 10)
+"""Minimum and maximum number of validations for the monitoring curve."""
+TRAINING_CLIPS_PER_VALIDATION_CLIP = 20
+"""Decoding and the forward pass take about 40% of a training step, so at this ratio validation adds about 2%."""
+MIN_CURVE_TRAINING_CLIPS = 500
+"""A training on fewer clips than this is a smoke test, and has no monitoring curve."""
 
 
-def curve_videos(recipe: Recipe) -> int:
-    """Return the number of validation videos for the monitoring curve.
+def validates(recipe: Recipe) -> bool:
+    """Return whether a training validates, for model selection or for the monitoring curve."""
+    if recipe.val_every is not None:
+        return recipe.val_every > 0
+    return recipe.num_steps * recipe.global_batch_size >= MIN_CURVE_TRAINING_CLIPS
 
-    Returns 0 if the recipe sets ``val_every`` (even to 0) or the run is very short.
+
+def validation_rows(ids: Sequence[str], recipe: Recipe) -> list[int]:
+    """Return the sorted indices of the videos to validate on.
+
+    A sample consists of the IDs with the smallest SHA-256. It depends neither on the seed nor on the length of the
+    training, so the curves of different experiments are comparable.
     """
-    min_videos, max_videos = CURVE_VIDEOS
-    count = min(max_videos, recipe.num_steps * recipe.global_batch_size // CLIPS_PER_CURVE_VIDEO)
-    return count if recipe.val_every is None and count >= min_videos else 0
+    limit = recipe.validation_videos or (None if recipe.val_every else MAX_CURVE_VIDEOS)
+    ranked = sorted(range(len(ids)), key=lambda row: hashlib.sha256(ids[row].encode()).digest())
+    return sorted(ranked[:limit])
 
 
-def eval_rows(index: ClipIndex, recipe: Recipe, seed: int) -> list[int]:
-    """Return the sorted indices of the validation videos, which are fixed for the whole run.
+def validation_steps(recipe: Recipe, num_videos: int) -> set[int]:
+    """Return the steps after which to validate, including the last one.
 
-    The monitoring curve uses the videos whose IDs have the smallest SHA-256, so curves are comparable across
-    experiments, seeds and machines.
-
-    Args:
-        index: All validation videos.
-        recipe: Determines how many are used, and whether for model selection or only for the curve.
-        seed: Seeds the sample for model selection.
+    Without ``val_every``, a short training keeps the cost down by validating less often, rather than on fewer videos.
     """
+    num_steps = recipe.num_steps
     if recipe.val_every:
-        return sorted(generator(seed, VALIDATION, 0).permutation(len(index))[: recipe.validation_videos].tolist())
-    ranked = sorted(range(len(index)), key=lambda row: hashlib.sha256(index.ids[row].encode()).digest())
-    return sorted(ranked[: curve_videos(recipe)])
+        return {*range(recipe.val_every, num_steps, recipe.val_every), num_steps}
+
+    min_points, max_points = CURVE_POINTS
+    affordable_clips = num_steps * recipe.global_batch_size // TRAINING_CLIPS_PER_VALIDATION_CLIP
+    num_points = min(max(affordable_clips // num_videos, min_points), max_points)
+    return {math.ceil(point * num_steps / num_points) for point in range(1, num_points + 1)}
 
 
 class Score(NamedTuple):
@@ -76,24 +81,23 @@ class Validation:
     recipe: Recipe
     task: Task
     modality: str
-    seed: int
     batch_size: int
     ranks: DistContext
     num_workers: int
     score: Score | None = None
 
     def __post_init__(self) -> None:
-        rows = eval_rows(self.index, self.recipe, self.seed)
+        rows = validation_rows(list(self.index.ids), self.recipe)
+        self.steps = validation_steps(self.recipe, len(rows))
+        self.ranks.log(
+            f"validating {len(self.steps)} times on {len(rows)} of {len(self.index)} videos, with one center clip each"
+        )
+
         local_rows = rows[self.ranks.rank :: self.ranks.world_size]
         modalities = eval_modalities(self.task.name, self.modality)
         self.clips = self.task.clips(
             self.index, CENTER_CLIP, self.recipe.sampling, modalities, local_rows, self.batch_size
         )
-
-    def is_due(self, step: int) -> bool:
-        """Return True at regular intervals and at the last step."""
-        interval = self.recipe.val_every or max(1, self.recipe.num_steps // CURVE_CHECKS)
-        return step % interval == 0 or step == self.recipe.num_steps
 
     @torch.no_grad()
     def run(self, module: nn.Module, step: int, device: torch.device) -> dict[str, float]:
@@ -105,7 +109,8 @@ class Validation:
             device: The module's device.
 
         Returns:
-            Each metric's mean over the videos of all ranks, as ``validation_{name}``.
+            Each metric's mean over the videos of all ranks, as ``validation_{name}``, and their number as
+            ``validation_videos``.
         """
         with autocast(device, self.recipe.precision):
             forward = self.task.forward(module.network, self.modality)  # type: ignore[arg-type]
@@ -113,7 +118,7 @@ class Validation:
 
         total = self.ranks.sum(torch.tensor(list(sums.values()), dtype=torch.float64, device=device))
         metrics = dict(zip(sums, total.tolist(), strict=True))
-        num_evaluated = max(1.0, metrics.pop("videos"))
-        metrics = {name: value / num_evaluated for name, value in metrics.items()}
+        num_videos = round(metrics.pop("videos"))
+        metrics = {name: value / max(1, num_videos) for name, value in metrics.items()} | {"videos": num_videos}
         self.score = Score(metrics["loss"], step)
         return {f"validation_{name}": value for name, value in metrics.items()}

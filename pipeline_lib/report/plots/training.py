@@ -1,31 +1,33 @@
 """Plots of training curves."""
 
 from collections.abc import Mapping, Sequence
-from typing import Any, TypeAlias
+from typing import Any, NamedTuple, TypeAlias
 
 import pandas as pd
 from matplotlib.axes import Axes
 
-from pipeline_lib.report.collect import TrainingLog
+from pipeline_lib.report.collect import Report, TrainingLog
 from pipeline_lib.report.plots import Plot
 from pipeline_lib.report.plotting import COLORS, MIN_POINTS, RenderedPlot, add_legend, panel_figure, styled
+from pipeline_lib.report.results import group_by
 
 Logs: TypeAlias = Mapping[str, Sequence[TrainingLog]]
 """Experiment → the training log of each replicate."""
 
-ACCURACIES = {
-    "top1": ("training clips", ""),
-    "validation_top1": (
-        "validation videos",
-        " Validation uses one center clip per video, so it only approximates the results above.",
-    ),
-    "knn_top1": (
-        "training clips, k-NN",
-        " The k-NN monitor of pretraining is a vote of the most similar clips from other videos in the memory bank.",
-    ),
-}
-"""Logged accuracy → the title of its panel and its sentence in the caption."""
-NON_LOSSES = (*ACCURACIES, "lr", "grad_norm", "positive", "negative", "spread")
+TRAINING_ACCURACIES = {"top1": "training clips", "knn_top1": "training clips, k-NN"}
+"""Logged accuracy → the title of its panel."""
+VALIDATION_TOP1 = "validation_top1"
+VALIDATION_VIDEOS = "validation_videos"
+NON_LOSSES = (
+    *TRAINING_ACCURACIES,
+    VALIDATION_TOP1,
+    VALIDATION_VIDEOS,
+    "lr",
+    "grad_norm",
+    "positive",
+    "negative",
+    "spread",
+)
 """Logged quantities that are not losses. The last three describe MoDist's embeddings."""
 VALIDATION = "validation_loss"
 DASHES = ("-", "--", ":", "-.")
@@ -100,7 +102,8 @@ def losses(logs: Logs) -> list[RenderedPlot]:
                 label,
                 all_terms.index(term),
             )
-        axes.set(title=name, ylim=(0, None))
+        title = f"{name}\n{_validated_on(logs[name])}" if VALIDATION in terms else name
+        axes.set(title=title, ylim=(0, None))
     add_legend(figure)
     caption = "The logged loss and its terms, with their moving averages. A band is the range of three or more runs."
     if VALIDATION in all_terms:
@@ -108,30 +111,72 @@ def losses(logs: Logs) -> list[RenderedPlot]:
     return [RenderedPlot(figure, "Training loss by experiment", caption)]
 
 
+def _validated_on(replicates: Sequence[TrainingLog]) -> str:
+    """Say how many videos an experiment was validated on, such as ``64 validation videos``."""
+    counts = sorted({int(log[VALIDATION_VIDEOS].iloc[-1]) for log in replicates if VALIDATION_VIDEOS in log})
+    return f"{'/'.join(f'{count:,}' for count in counts)} validation videos".strip()
+
+
+class _ErrorPanel(NamedTuple):
+    title: str
+    accuracy: str
+    experiments: list[str]
+
+
+def _error_panels(logs: Logs, datasets: Mapping[str, str]) -> list[_ErrorPanel]:
+    """Assign the logged accuracies to panels. Validation curves share a panel only if they use the same videos."""
+    panels = []
+    for accuracy, title in TRAINING_ACCURACIES.items():
+        panels.append(_ErrorPanel(title, accuracy, [name for name in logs if _has_curve(logs[name], accuracy)]))
+
+    validated = [name for name in logs if _has_curve(logs[name], VALIDATION_TOP1)]
+    by_videos = group_by(validated, lambda name: f"{_validated_on(logs[name])} of {datasets[name]}")
+    panels += [_ErrorPanel(title, VALIDATION_TOP1, names) for title, names in by_videos.items()]
+    return [panel for panel in panels if panel.experiments]
+
+
 @styled
-def errors(logs: Logs) -> list[RenderedPlot]:
-    """Plot the top-1 error in percent, with one panel for each of the ``ACCURACIES`` that was logged."""
-    all_replicates = [replicate for replicates in logs.values() for replicate in replicates]
-    keys = [key for key in ACCURACIES if _has_curve(all_replicates, key)]
-    if not keys:
+def errors(logs: Logs, datasets: Mapping[str, str]) -> list[RenderedPlot]:
+    """Plot the top-1 error in percent.
+
+    Args:
+        logs: The training logs.
+        datasets: Experiment → the name of its dataset and splits.
+    """
+    panels = _error_panels(logs, datasets)
+    if not panels:
         return []
-    figure = panel_figure((4.8, 3.0), len(keys), xlabel="step", ylabel="error, %", ylim=(0, 100))
-    caption = "Top-1 error during training."
-    for axes, key in zip(figure.axes, keys, strict=True):
-        for index, (name, replicates) in enumerate(logs.items()):
-            _plot_replicates(
-                axes, [100 * (1 - replicate[key]) for replicate in replicates if key in replicate], key, name, index
-            )
-        title, note = ACCURACIES[key]
+    figure = panel_figure((4.8, 3.0), len(panels), max_columns=2, xlabel="step", ylabel="error, %", ylim=(0, 100))
+    for axes, (title, accuracy, names) in zip(figure.axes, panels, strict=True):
+        for name in names:
+            curves = [100 * (1 - log[accuracy]) for log in logs[name] if accuracy in log]
+            _plot_replicates(axes, curves, accuracy, name, list(logs).index(name))
         axes.set_title(title)
-        caption += note
     add_legend(figure)
+
+    accuracies = {panel.accuracy for panel in panels}
+    caption = "Top-1 error during training."
+    if VALIDATION_TOP1 in accuracies:
+        caption += " Validation uses one center clip per video and precedes PreciseBN, so the results above can differ."
+    unvalidated = [name for name in logs if _has_curve(logs[name], "top1") and VALIDATION not in logs[name][0]]
+    if unvalidated:
+        caption += f" There is no validation curve for {', '.join(unvalidated)}; the recipe's val_every adds one."
+    if "knn_top1" in accuracies:
+        caption += " The k-NN monitor is a vote of the most similar clips from other videos in the memory bank."
     if any(len(replicates) >= MIN_BAND_REPLICATES for replicates in logs.values()):
         caption += f" With {MIN_BAND_REPLICATES} or more runs: the mean and the min–max range."
     return [RenderedPlot(figure, "Training and validation error", caption)]
 
 
+def _draw_errors(report: Report) -> list[RenderedPlot]:
+    datasets = {}
+    for experiment in report.spec.experiments:
+        splits = "" if experiment.splits == [1] else f", split {'/'.join(map(str, experiment.splits))}"
+        datasets[experiment.name] = experiment.dataset + splits
+    return errors(report.logs, datasets)
+
+
 PLOTS = (
     Plot("losses", "training", "a training log of at least three lines", lambda report: losses(report.logs)),
-    Plot("errors", "training", "at least three logged accuracies", lambda report: errors(report.logs)),
+    Plot("errors", "training", "at least three logged accuracies", _draw_errors),
 )

@@ -148,21 +148,28 @@ def test_curves_include_validation_and_have_no_empty_panel(tmp_path: Path) -> No
     steps = [{"step": n, "lr": 0.1, "total": 1 / n, "top1": n / 9} for n in range(1, 9)]
     evaluated = [{"step": n, "validation_loss": 2 / n, "validation_top1": n / 10} for n in (2, 4, 8)]
     full, short = curve(*steps, *evaluated), curve({"step": 1, "total": 2.0, "lr": 0.1, "top1": 0.5})
-    assert written(losses({"whole": [full], "one_line": [short]})) >= {"whole", "validation", "loss"}
+    assert written(losses({"whole": [full], "one_line": [short]})) >= {"whole\nvalidation videos", "validation", "loss"}
     assert not {"one_line"} & written(losses({"whole": [full], "one_line": [short]}))
     # A loss term that equals the total loss would hide its line.
     probe = curve(*({"step": n, "total": 1 / n, "flow": 1 / n, "endpoint_error": 2 / n} for n in range(1, 9)))
     assert {"loss", "endpoint_error"} <= written(losses({"probe": [probe]}))
     assert "flow" not in written(losses({"probe": [probe]}))
     assert "validation" not in written(losses({"whole": [curve(*steps)]}))
-    assert losses({"one_line": [short]}) == losses({}) == errors({"one_line": [short]}) == []
+    assert losses({"one_line": [short]}) == losses({}) == errors({"one_line": [short]}, {}) == []
 
 
 def test_error_curves_are_the_complement_of_the_logged_accuracy() -> None:
     top1, validation_top1 = pd.Series({10: 0.25, 20: 0.5, 30: 1.0, 40: 1.0}), pd.Series({20: 0.5, 30: 0.75, 40: 0.75})
-    (drawn,) = errors({"first": [{"top1": top1, "validation_top1": validation_top1}], "unvalidated": [{"top1": top1}]})
-    training, validation = drawn.figure.axes
-    assert [axes.get_title(loc="left") for axes in drawn.figure.axes] == ["training clips", "validation videos"]
+    log = {"top1": top1, "validation_top1": validation_top1, "validation_videos": pd.Series({40: 64})}
+    sampled = log | {"validation_videos": pd.Series({40: 12})}
+    logs = {"first": [log], "unvalidated": [{"top1": top1}], "second": [log], "sampled": [sampled], "other": [log]}
+    (drawn,) = errors(logs, dict.fromkeys(logs, "mine") | {"other": "theirs"})
+    training, validation, *others = drawn.figure.axes
+    assert {axes.get_title(loc="left"): len(axes.lines) for axes in [validation, *others]} == {
+        "64 validation videos of mine": 2,
+        "12 validation videos of mine": 1,
+        "64 validation videos of theirs": 1,
+    }
     np.testing.assert_allclose(training.lines[1].get_xydata(), [[10, 75], [20, 50], [30, 0], [40, 0]])
     np.testing.assert_allclose(validation.lines[0].get_xydata(), [[20, 50], [30, 25], [40, 25]])
     assert {"first", "unvalidated"} <= written([drawn])
@@ -172,7 +179,7 @@ def test_many_runs_are_plotted_as_their_mean_and_range() -> None:
     """Only the steps that all runs have logged are used."""
     replicates = [{"top1": pd.Series({10: n / 10, 30: n / 5})} for n in (2, 3)]
     replicates.append({"top1": pd.Series({10: 0.1, 20: 0.5, 30: 0.2})})
-    (drawn,) = errors({"three": replicates})
+    (drawn,) = errors({"three": replicates}, {})
     (axes,) = drawn.figure.axes
     (band,) = axes.collections
     np.testing.assert_allclose(axes.lines[0].get_xydata(), [[10, 80], [30, 60]])

@@ -11,6 +11,8 @@ import pyarrow as pa
 import pytest
 import torch
 import torch.nn.functional as F
+from hypothesis import given, settings
+from hypothesis import strategies as st
 from packed_set import CLASSES, PackedSet, make_packed_set, tiny_training
 
 from pipeline_lib.artifacts.provenance import read_record
@@ -145,8 +147,8 @@ def test_validation_selects_the_best_checkpoint_without_affecting_training(packe
 
 @pytest.mark.slow
 def test_default_validation_uses_a_fixed_subset_and_does_not_affect_training(packed, tmp_path, monkeypatch):
-    monkeypatch.setattr(validation, "CLIPS_PER_CURVE_VIDEO", 4)
-    monkeypatch.setattr(validation, "CURVE_VIDEOS", (2, 3))
+    monkeypatch.setattr(validation, "MIN_CURVE_TRAINING_CLIPS", 1)
+    monkeypatch.setattr(validation, "MAX_CURVE_VIDEOS", 3)
     recipe = {"schedule": {"lr": 0.01}, "steps": 20, "save_every": 8, "precise_bn_batches": 0}
     drawn, plain = (tiny_training(packed, recipe={**recipe, **overrides}) for overrides in ({}, {"val_every": 0}))
     assert drawn.recipe.val_every is None
@@ -165,7 +167,8 @@ def test_default_validation_uses_a_fixed_subset_and_does_not_affect_training(pac
     assert train(drawn, packed.root, tmp_path / "stopped", 0) == 0
     log = lines(tmp_path / "drawn")
     assert [line for line in log if "total" in line] == lines(tmp_path / "plain")
-    assert [line["step"] for line in log if "validation_top1" in line] == list(range(2, 21, 2))
+    assert [line["step"] for line in log if "validation_top1" in line] == [7, 14, 20]
+    assert log[-1]["validation_videos"] == 3
     weights = [load_weights(tmp_path / name / "weights.safetensors")[0] for name in ("plain", "drawn", "stopped")]
     assert equal(weights[0], weights[1]) and equal(weights[0], weights[2])
     assert lines(tmp_path / "stopped") == log
@@ -191,19 +194,31 @@ def test_both_kinds_of_classifier_get_a_validation_curve(packed, multi_label):
     assert open_val_index(spec, packed.layout) is not None
 
 
-def test_validation_costs_at_most_5_percent_of_training_and_short_runs_skip_it():
-    for name, recipe in load_plan(Path()).configuration.recipes.items():
-        count = validation.curve_videos(recipe)
-        assert validation.CURVE_CHECKS * count <= recipe.steps * recipe.global_batch_size / 20, name
-        assert count in (0, *range(8, 257)), name
-    recipe = Recipe.model_validate(tiny := {
-        "source": "", "optimizer": {}, "schedule": {"lr": 0.1}, "sampling": {"crop": 224},
-        "steps": 200, "global_batch_size": 8,
-    })  # fmt: skip
-    assert validation.curve_videos(recipe) == 8
-    assert validation.curve_videos(Recipe.model_validate(tiny | {"steps": 199})) == 0
-    assert validation.curve_videos(Recipe.model_validate(tiny | {"val_every": 0})) == 0
-    assert recipe.downscaled(0.5).val_every is None
+def recipe_of(steps: int, **options) -> Recipe:
+    values = {"source": "", "optimizer": {}, "schedule": {"lr": 0.1}, "sampling": {"crop": 224}, "global_batch_size": 8}
+    return Recipe.model_validate(values | {"steps": steps} | options)
+
+
+@given(st.integers(63, 10**6), st.integers(1, 1200))
+@settings(max_examples=30, deadline=None)
+def test_a_short_training_validates_less_often_but_on_the_same_videos(steps, num_videos):
+    recipe = recipe_of(steps)
+    ids = [f"video{number}" for number in range(num_videos)]
+    rows = validation.validation_rows(ids, recipe)
+    assert len(rows) == min(num_videos, 1000)
+    assert rows == validation.validation_rows(ids, recipe_of(10**7, val_every=5, validation_videos=1000))
+
+    due = validation.validation_steps(recipe, len(rows))
+    assert validation.validates(recipe) and max(due) == steps and 3 <= len(due) <= 10
+    assert len(due) == 3 or len(due) * len(rows) <= 0.05 * 8 * steps
+
+
+def test_val_every_decides_when_to_validate_and_smoke_tests_skip_it():
+    assert validation.validation_steps(recipe_of(7, val_every=3), 64) == {3, 6, 7}
+    assert len(validation.validation_rows(list(map(str, range(1100))), recipe_of(7, val_every=3))) == 1100
+    assert not validation.validates(recipe_of(62))
+    assert not validation.validates(recipe_of(1000, val_every=0))
+    assert recipe_of(200).downscaled(0.5).val_every is None
 
 
 @pytest.mark.slow

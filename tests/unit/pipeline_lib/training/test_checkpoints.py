@@ -190,11 +190,11 @@ def test_tensorboard_groups_the_metrics(tmp_path):
     log = metrics_log(tmp_path)
     with log.open(0):
         log.write(1, {"lr": 0.1, "total": 2.0, "top1": 0.5}, clips_per_second=3.0, gigabytes=1.0)
-        log.validation_done(1, {"validation_loss": 1.0, "validation_top1": 0.25})
+        log.validation_done(1, {"validation_loss": 1.0, "validation_top1": 0.25, "validation_videos": 4})
     events = EventAccumulator(str(tmp_path / "tensorboard")).Reload()
     assert set(events.Tags()["scalars"]) == {
         "train/lr", "train/loss", "train/top1", "speed/clips_per_second", "memory/gigabytes", "validation/loss",
-        "validation/top1",
+        "validation/top1", "validation/videos",
     }  # fmt: skip
     assert events.Scalars("train/loss")[0].value == 2.0
 
