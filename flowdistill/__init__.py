@@ -36,6 +36,7 @@ if TYPE_CHECKING:
     from flowdistill.study.sheet import read_observations
     from flowdistill.temporal.observation import Observation
     from flowdistill.temporal.regions import Region
+    from flowdistill.workflow.target_results import load_target_results
     from pipeline_lib.objectives.distillation_loss import DistillationLoss
     from pipeline_lib.objectives.modist.contrastive_loss import MoDistLoss
     from pipeline_lib.plugins import (
@@ -71,6 +72,7 @@ __all__ = [
     "list_models",
     "load_model",
     "load_results",
+    "load_target_results",
     "read_observations",
     "register_dataset",
     "register_distance",
@@ -103,6 +105,7 @@ _MODULES = {
     "list_models": "pipeline_lib.plugins",
     "load_model": "flowdistill.inference.load",
     "load_results": "flowdistill.study.review.results_view",
+    "load_target_results": "flowdistill.workflow.target_results",
     "read_observations": "flowdistill.study.sheet",
     "register_dataset": "pipeline_lib.plugins",
     "register_distance": "pipeline_lib.plugins",

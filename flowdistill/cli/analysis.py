@@ -348,7 +348,7 @@ def plot(
     if name not in PLOTS:
         raise UserError(f"There is no plot `{name}`. {nearest(name, PLOTS)}")
     common.check_output(output, (".png", ".svg"))
-    target = config.target(target)
+    target = config.plan.report_name(target)
     figures = PLOTS[name].draw(collect(config.plan.report(target), config.layout.root))
     if not figures:
         raise UserError(f"Cannot plot {name} for {target}: it needs {PLOTS[name].needs}.")

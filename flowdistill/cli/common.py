@@ -46,7 +46,9 @@ OtherRoot = Annotated[
     Path | None, _config_option("--root", "Use this output folder instead of the configured one.", "FOLDER")
 ]
 
-Target = Annotated[str, Argument(help="A target, a paper table such as d3d_table2, an experiment, or `selected`.")]
+Target = Annotated[
+    str, Argument(help="A target, a paper table such as d3d_table2, an experiment, or `report` for `select`.")
+]
 Experiment = Annotated[str, Option(help="Name of the experiment.")]
 Protocol = Annotated[str | None, Option(help="Evaluation protocol.", show_default="the experiment's")]
 
@@ -106,12 +108,6 @@ class ConfigOptions:
         if self.project is None:
             refuse_workflow_in_run()
         return load_plan(self.project, self.configfiles or (), settings=self.settings or ())
-
-    def target(self, name: str) -> str:
-        """Replace ``selected`` by the target that the config's ``select`` stands for."""
-        from pipeline_lib.config.root import SELECTED
-
-        return self.plan.selected if name == SELECTED else name
 
 
 @dataclass(kw_only=True)

@@ -6,7 +6,7 @@ import os
 import shlex
 from dataclasses import asdict, replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, Literal
 
 from typer import Argument, Context, Option
 
@@ -122,7 +122,7 @@ def status(
         if not target:
             logger.info(f"No run has been started in {layout.root}, so this shows {config.plan.selected}.")
         reruns = quick_reruns(config.plan_of_results)
-        result = workflow_status(reruns, target_paths(reruns, config.target(target or "selected")))
+        result = workflow_status(reruns, target_paths(reruns, target or "report"))
     else:
         parsed, changes, _ = _parse_snakemake_options(record.arguments)
         needs_run_settings = not (config.configfiles or config.settings) and bool(parsed.configfile or changes)
@@ -145,7 +145,7 @@ def status(
 
 
 def estimate(
-    target: common.Target = "selected",
+    target: common.Target = "report",
     profile: Annotated[Path | None, Option(help="Estimate for this cluster profile: slurm, small or a folder.")] = None,
     cores: Annotated[int | None, Option(min=1, help="Number of local CPU cores to assume.", show_default="all")] = None,
     as_json: common.AsJson = False,
@@ -162,7 +162,7 @@ def estimate(
     common.reject_options("--profile", cores=profile and cores)
     plan = config.plan
     hardware = plan.configuration.hardware
-    target = config.target(target)
+    target = plan.report_name(target)
     limits = Limits.of_profile(find_profile(find_project(), profile)) if profile else Limits.of_machine(cores, hardware)
 
     speeds_file = plan.layout.speeds()
@@ -251,12 +251,36 @@ def _format_number(value: float | None) -> str:
     return f"{value:.2f}" if value >= 1 else f"{round(value, 4):.2g}"
 
 
-def results(target: common.Target, *, config: common.ResultOptions) -> None:
-    """Print a target's results and the path of its report, with a warning if they are stale."""
+def results(
+    target: common.Target,
+    output: Annotated[Path | None, common.output_option("Write a table to this .csv, .json or .tex file.")] = None,
+    rows: Annotated[
+        Literal["experiments", "runs", "differences"] | None,
+        Option(help="Write one row per experiment, per split and seed, or per comparison.", show_default="experiments"),
+    ] = None,
+    *,
+    config: common.ResultOptions,
+) -> None:
+    """Print a target's results, or write them as CSV, JSON or LaTeX. There is a warning if they are stale."""
     from flowdistill.workflow.status import stale_warning
+    from pipeline_lib.artifacts.atomic import write_bytes
+    from pipeline_lib.report.collect import collect
+    from pipeline_lib.report.export import SUFFIXES, results_file
 
-    target = config.target(target)
-    _print_results(config.plan, target, config.layout, stale_warning(config.plan_of_results, target))
+    target = config.plan.report_name(target)
+    warning = stale_warning(config.plan_of_results, target)
+    if output is None:
+        if rows is not None:
+            raise UserError("--rows requires --output, as in --output results.csv.")
+        _print_results(config.plan, target, config.layout, warning)
+        return
+
+    common.check_output(output, SUFFIXES)
+    report = collect(config.plan.report(target), config.layout.root)
+    write_bytes(output, results_file(report, rows or "experiments", output.suffix).encode())
+    print(f"Wrote {output}")
+    if warning:
+        logger.warning(warning)
 
 
 def _print_results(plan: "Plan", target: str, layout: Layout, warning: str = "") -> None:

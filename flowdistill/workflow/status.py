@@ -27,7 +27,7 @@ from pipeline_lib.orchestration.plan import Plan
 from pipeline_lib.orchestration.reruns import Reruns
 from pipeline_lib.orchestration.runtime.invocations import ActiveInvocation, InvocationRecord, active_invocations
 from pipeline_lib.orchestration.runtime.slurm import job_states
-from pipeline_lib.utils.errors import UserError, counted, first_few, nearest
+from pipeline_lib.utils.errors import UserError, counted, first_few
 from pipeline_lib.utils.platforms import user_name
 from pipeline_lib.utils.text import text_table
 
@@ -130,9 +130,7 @@ def target_paths(reruns: Reruns, target: str) -> list[Path]:
     if name == "evaluate":
         return plan.results(plan.selected)
 
-    name = plan.selected if name == "report" else name
-    if name not in plan.report_names:
-        raise UserError(f"There is no target `{name}`. {nearest(name, plan.report_names)}")
+    name = plan.report_name(name)
     if not stage:
         return [plan.layout.report(name)]
     if stage not in STAGE_RULES:

@@ -50,7 +50,7 @@ class Experiment(Section):
 
     # config_loader/load.py resolves and removes these two. They are declared for the schemas.
     extends: str | None = None
-    """Experiment whose settings this one inherits and overrides."""
+    """Experiment whose settings this one inherits and overrides, except for ``description`` and ``sweep``."""
     sweep: dict[str, list[Any]] = {}
     """Values to try by dotted key, e.g. ``{objective.distill_weight: [1, 10]}``. Makes one experiment per value,
     such as ``NAME_distill_weight_10``, and a target ``NAME`` that compares them."""
@@ -121,6 +121,7 @@ class Target(Section):
 
     description: str
     experiments: list[str] = []
+    """Experiments and sweeps. Here and in ``compare``, a sweep stands for each of its experiments."""
     evaluate_teachers: bool = False
     """Also evaluate and report the experiments' teachers."""
     tables: list[str] = []

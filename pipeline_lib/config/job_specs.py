@@ -206,6 +206,10 @@ class ReportedExperiment(Section):
     """The papers' results. Ours are compared with the first entry for each protocol."""
     differs: list[str] = []
     """Differences from the paper's experiment."""
+    sweep: str | None = None
+    """The sweep that created this experiment."""
+    swept: dict[str, Any] = {}
+    """Its values in that sweep, by dotted key."""
 
     @property
     def is_baseline(self) -> bool:

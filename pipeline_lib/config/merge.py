@@ -5,7 +5,7 @@ import re
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import yaml
 
@@ -78,6 +78,13 @@ def _with_text_keys(value: Any) -> Any:
     return value
 
 
+class SweepPoint(NamedTuple):
+    """The sweep that an experiment belongs to, and its values by dotted key."""
+
+    sweep: str
+    values: dict[str, Any]
+
+
 @dataclass
 class Sources:
     """Merged configuration values, with the file that last set each key."""
@@ -86,6 +93,8 @@ class Sources:
     origins: dict[Key, str] = field(default_factory=dict)
     workflow: set[str] = field(default_factory=set)
     """The built-in files."""
+    sweep_points: dict[str, SweepPoint] = field(default_factory=dict)
+    """The experiments that sweeps have created."""
 
     def merge(self, values: Mapping[str, Any], origin: str) -> None:
         """Merge in ``values`` from ``origin``. Mappings are merged recursively; other values are replaced."""

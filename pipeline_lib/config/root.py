@@ -27,8 +27,8 @@ from pipeline_lib.config.paper_tables import PaperTable
 from pipeline_lib.config.proposals import Proposals
 from pipeline_lib.config.training import Recipe
 
-SELECTED = "selected"
-"""Reserved name for whatever ``select`` names."""
+SELECTED = "report"
+"""The name of the target that covers whatever ``select`` names."""
 
 _TRIAL_VIDEOS = {"train": 8, "validation": 4, "test": 4, "unlabeled": 4}
 _TRIAL_SCALE = 2e-5

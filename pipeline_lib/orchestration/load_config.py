@@ -18,7 +18,7 @@ from pydantic import ValidationError
 
 from pipeline_lib.config.errors import combine_errors, nodes_at, problems_of
 from pipeline_lib.config.experiments import Experiment
-from pipeline_lib.config.merge import COMMAND_LINE, WORKFLOW_FOLDER, Key, Sources, read_sources
+from pipeline_lib.config.merge import COMMAND_LINE, WORKFLOW_FOLDER, Key, Sources, SweepPoint, read_sources
 from pipeline_lib.config.root import Config
 from pipeline_lib.config.training import merged
 from pipeline_lib.orchestration.checks.config_references import check_references
@@ -154,7 +154,9 @@ def _extend(sources: Sources, entries: dict[str, Any], chain: list[str]) -> dict
         raise _error(sources, name, "extends", f"there is no experiment `{parent}`. {nearest(str(parent), entries)}")
     if parent in chain:
         raise _error(sources, name, "extends", f"this is a cycle: {' → '.join([*chain, parent])}.")
-    return _inherit(_extend(sources, entries, [*chain, parent]) | {"sweep": {}}, values)
+    # The parent's description may name the very settings that the child changes.
+    not_inherited = {"sweep": {}, "description": f"Variant of {parent}"}
+    return _inherit(_extend(sources, entries, [*chain, parent]) | not_inherited, values)
 
 
 def _slug(value: Any) -> str:
@@ -186,11 +188,25 @@ def _sweep(sources: Sources, name: str, base: dict[str, Any], sweep: Any) -> Non
             raise _error(sources, name, "sweep", f"the experiment `{variant}` would be defined twice.")
         values["description"] = f"{base.get('description', name)} ({', '.join(settings)})"
         sources.merge({"experiments": {variant: values}}, origin)
+        sources.sweep_points[variant] = SweepPoint(name, dict(zip(sweep, point, strict=True)))
         names.append(variant)
 
     del sources.values["experiments"][name]
     target = {"description": base.get("description", name), "experiments": names}
     sources.merge({"targets": {name: target | {"compare": [[other, names[0]] for other in names[1:]]}}}, origin)
+
+
+def _expand_sweeps_in_target(target: dict[str, Any], sweep_points: Mapping[str, SweepPoint]) -> None:
+    """Replace the name of a sweep in a target by its experiments. Malformed values are left to the validation."""
+
+    def expand(name: Any) -> list[Any]:
+        return [variant for variant, point in sweep_points.items() if point.sweep == name] or [name]
+
+    if isinstance(target.get("experiments"), list):
+        target["experiments"] = [variant for name in target["experiments"] for variant in expand(name)]
+    pairs = target.get("compare")
+    if isinstance(pairs, list) and all(isinstance(pair, list) for pair in pairs):
+        target["compare"] = [list(names) for pair in pairs for names in itertools.product(*map(expand, pair))]
 
 
 def expand_variants(sources: Sources) -> None:
@@ -204,6 +220,12 @@ def expand_variants(sources: Sources) -> None:
         sweep = values.pop("sweep", None)
         if sweep not in (None, {}):
             _sweep(sources, name, values, sweep)
+
+    targets = sources.values.get("targets")
+    if isinstance(targets, dict):
+        for target in targets.values():
+            if isinstance(target, dict):
+                _expand_sweeps_in_target(target, sources.sweep_points)
 
 
 CONFIGURATION_FILE = Path("config.yaml")

@@ -183,8 +183,18 @@ class Plan:
         prefix = full_name[: LONGEST_NAME - 10].rpartition("+")[0] or names[0][: LONGEST_NAME - 10]
         return f"{prefix}+{digest(names)[:8]}"
 
+    def report_name(self, target: str) -> str:
+        """Return the name of a target's report. ``report`` and ``evaluate`` stand for the configuration's ``select``.
+
+        Raises:
+            UserError: If there is no such target.
+        """
+        name = self.selected if target in (SELECTED, "evaluate") else target
+        self.experiments_of(name)
+        return name
+
     def experiments_of(self, *names: str) -> list[str]:
-        """Expand experiment names, target names and ``selected`` to unique experiment names, in order."""
+        """Expand experiment names, target names and ``report`` to unique experiment names, in order."""
         experiments = []
         for name in names:
             if name in self.configuration.experiments:
@@ -443,6 +453,9 @@ class Plan:
             **{key: getattr(entry, key) for key in ("description", "stage", "protocols")},
         }
 
+        if name in self.sources.sweep_points:
+            fields["sweep"], fields["swept"] = self.sources.sweep_points[name]
+
         reported = self._printed(name, first)
         if reported:
             fields |= {"reported": reported, "differs": differences(replicate, self.published)}
@@ -466,7 +479,7 @@ class Plan:
         )
 
     def report(self, name: str) -> ReportSpec:
-        """Return the report spec for a target, an experiment or ``selected``."""
+        """Return the report spec for a target, an experiment or the selection."""
         target = self.targets.get(name)
         entry_or_target = target or self.configuration.experiments.get(name)
         names = self.configuration.select if entry_or_target is None else [name]

@@ -4,8 +4,9 @@ The page is reproducible byte for byte: it contains no dates, host names or rand
 """
 
 import json
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
+from operator import attrgetter
 from pathlib import Path
 from typing import Any
 
@@ -35,9 +36,9 @@ from pipeline_lib.report.galleries import Gallery, MistakeGallery, galleries, mi
 from pipeline_lib.report.paper_tables.build import paper_views
 from pipeline_lib.report.parts import SummaryTile, split_tile, verdict_tile
 from pipeline_lib.report.plots import flow_probe as flow_plots
-from pipeline_lib.report.plots import representations, tradeoffs, training
+from pipeline_lib.report.plots import representations, sweeps, tradeoffs, training
 from pipeline_lib.report.plotting import image_url, svg
-from pipeline_lib.report.results import group_by, load_presentation
+from pipeline_lib.report.results import Result, group_by, load_presentation, swept_label
 from pipeline_lib.report.results_table import result_tables
 from pipeline_lib.report.training_inputs import TrainingInputs, training_inputs
 from pipeline_lib.tasks.files import NUM_NEIGHBORS
@@ -48,7 +49,9 @@ DATA_FILES = ("page.html.j2", "base.html.j2", "page.css")
 
 
 PLOTS = {
-    plot.name: plot for module in (tradeoffs, training, classes, flow_plots, representations) for plot in module.PLOTS
+    plot.name: plot
+    for module in (sweeps, tradeoffs, training, classes, flow_plots, representations)
+    for plot in module.PLOTS
 }
 """The plots by name, in page order."""
 
@@ -62,11 +65,62 @@ def _render_plots(report: Report) -> dict[str, list[tuple[Markup, str]]]:
     return by_section
 
 
-def _comparison_tile(entry: Comparison, inputs: Mapping[str, TrainingInputs], names_protocol: bool) -> SummaryTile:
-    """Summarize a comparison. It gets a plain yes or no only if its interval includes the variance between seeds."""
+def _score_tile(results: Sequence[Result], names_protocol: bool) -> SummaryTile:
+    """Summarize the primary metric of one result, or its range over all values of a sweep."""
+    result = results[0]
+    column = primary_column(result)
+    detail = f"{result.family if len(results) > 1 else result.name} on {result.num_videos} videos of {result.dataset}"
+    if names_protocol:
+        detail += f", {result.protocol}"
+    if len(result.replicates) > 1:
+        detail += f"; mean of {len(result.replicates)} runs"
+    elif len(results) == 1 and result.interval(column.name):
+        detail += "; 95% CI " + " to ".join(map(column.format, result.interval(column.name)))
+
+    means = [other.mean(column.name) for other in results]
+    if len(results) > 1:
+        labels = [swept_label(other.experiment.swept) for other in results]
+        detail += ": " + "; ".join(
+            f"{column.format(mean)} at {label}" for mean, label in zip(means, labels, strict=True)
+        )
+    score_range = " to ".join(dict.fromkeys(map(column.format, (min(means), max(means)))))
+    score = f"{score_range} {column.unit}".replace(" %", "%")
+    return SummaryTile("How good is the model?", f"{score} {column.label}", f"{detail}.")
+
+
+def _sweep_differences(entries: Sequence[Comparison]) -> str:
+    """List the difference and its CI for each value of a sweep."""
+    first, second = entries[0].first, entries[0].second
+    names = [result.family for result in (first, second)]
+    if first.family == second.family:
+        names[1] = swept_label(second.experiment.swept)
+
+    parts = []
+    for entry in entries:
+        assert entry.difference is not None
+        mean, low, high = map(entry.column.signed, (entry.difference.mean, entry.difference.low, entry.difference.high))
+        values = entry.second.experiment.swept | entry.first.experiment.swept
+        parts.append(f"{mean} ({low} to {high}) at {swept_label(values)}")
+    return (
+        f"{' − '.join(names)}: {'; '.join(parts)}. The 95% CIs are not adjusted for {len(entries)} comparisons, and "
+        "choosing a value by these results would overstate its gain."
+    )
+
+
+def _comparison_tile(
+    entries: Sequence[Comparison], inputs: Mapping[str, TrainingInputs], names_protocol: bool
+) -> SummaryTile:
+    """Summarize one comparison, or those of all values of a sweep.
+
+    The answer is a plain yes or no only if all of them agree, and their intervals include the variance between seeds.
+    """
+    entry = entries[0]
     assert entry.difference is not None
-    label = f"{entry.label}, {entry.first.protocol}" if names_protocol else entry.label
-    detail = f"{label}: {entry.column.format_difference(entry.difference)}."
+    if len(entries) == 1:
+        label = f"{entry.label}, {entry.first.protocol}" if names_protocol else entry.label
+        detail = f"{label}: {entry.column.format_difference(entry.difference)}."
+    else:
+        detail = _sweep_differences(entries)
 
     question = "Is it better?"
     first = inputs.get(entry.first.name)
@@ -79,35 +133,34 @@ def _comparison_tile(entry: Comparison, inputs: Mapping[str, TrainingInputs], na
                 f" The first model was trained on {first.num_videos:,} videos, the second on {second.num_videos:,}."
             )
 
-    direction = entry.verdict.split()[0]
-    sign = {"better": 1, "worse": -1}.get(direction, 0)
+    directions = Counter(other.verdict.split()[0] for other in entries)
+    significant = [direction for direction in ("better", "worse") if direction in directions]
+    if not significant:
+        return verdict_tile(question, 0, 0, detail)
+
+    answer = significant[0]
+    if len(directions) > 1:
+        counts = " and ".join(f"{direction} for {directions[direction]}" for direction in significant)
+        answer = f"{counts} of {len(entries)} values"
     num_seeds = min(entry.difference.num_first, entry.difference.num_second)
-    if sign and num_seeds < MIN_REPLICATES:
-        return SummaryTile(
-            question, f"{direction.capitalize()} with {'this seed' if num_seeds == 1 else 'these seeds'}", detail
-        )
+    if num_seeds < MIN_REPLICATES:
+        answer += " with this seed" if num_seeds == 1 else " with these seeds"
+    if answer not in significant:
+        return SummaryTile(question, answer.capitalize(), detail)
+    sign = 1 if answer == "better" else -1
     return verdict_tile(question, sign, sign, detail)
 
 
 def _tiles(report: Report, inputs: Mapping[str, TrainingInputs]) -> list[SummaryTile]:
     """Build the summary tiles: the main model's score, its gain over the baseline, and the checks of the split."""
-    tiles = []
     has_protocols = len({result.protocol for result in report.results}) > 1
-    for result in report.headlines[:1]:
-        column = primary_column(result)
-        detail = f"{result.name} on {result.num_videos} videos of {result.dataset}"
-        if has_protocols:
-            detail += f", {result.protocol}"
-        if len(result.replicates) > 1:
-            detail += f"; mean of {len(result.replicates)} runs"
-        elif result.interval(column.name):
-            detail += "; 95% CI " + " to ".join(map(column.format, result.interval(column.name)))
-        score = f"{column.format(result.mean(column.name))} {column.unit}".replace(" %", "%")
-        tiles.append(SummaryTile("How good is the model?", f"{score} {column.label}", f"{detail}."))
+    tiles = [_score_tile(report.sweep_of(result), has_protocols) for result in report.headlines[:1]]
 
-    for entry in report.comparisons[:1]:
-        if entry.difference is not None:
-            tiles.append(_comparison_tile(entry, inputs, has_protocols))
+    families = group_by(report.comparisons, attrgetter("first.family", "second.family", "first.protocol"))
+    for entries in list(families.values())[:1]:
+        comparable = [entry for entry in entries if entry.difference is not None]
+        if comparable:
+            tiles.append(_comparison_tile(comparable, inputs, has_protocols))
 
     findings = [finding for dataset in report.datasets.values() for finding in dataset.findings]
     if any(finding.check == "split" for finding in findings):

@@ -158,13 +158,21 @@ class Report:
 
     @property
     def headlines(self) -> list[Result]:
-        """One result per dataset: the first one compared, or else the best."""
+        """One result per dataset: the first one compared, or else the best.
+
+        A sweep is represented by its first value, because picking its best would be tuning on the evaluated videos.
+        """
         by_dataset: dict[str, Result] = {}
         for first, _ in self.pairs:
             by_dataset.setdefault(first.dataset, first)
         for results in self.groups:
             by_dataset.setdefault(results[0].dataset, _best(results))
-        return list(by_dataset.values())
+        return [self.sweep_of(result)[0] for result in by_dataset.values()]
+
+    def sweep_of(self, result: Result) -> list[Result]:
+        """Return the results of all values of a result's sweep, or only the result itself if it has no sweep."""
+        key = attrgetter("family", "task", "dataset", "protocol")
+        return [other for other in self.results if key(other) == key(result)]
 
     @property
     def groups(self) -> list[list[Result]]:

@@ -56,6 +56,11 @@ class Result:
         return self.experiment.name
 
     @property
+    def family(self) -> str:
+        """The name of the experiment's sweep, or its own name if it has none."""
+        return self.experiment.sweep or self.name
+
+    @property
     def dataset(self) -> str:
         """The name of the evaluated dataset."""
         return self.experiment.dataset
@@ -115,6 +120,16 @@ class Result:
         for replicate in self.of_splits:
             totals.update(replicate.metrics.get("counts", {}))
         return dict(totals)
+
+
+def swept_label(values: Mapping[str, Any]) -> str:
+    """Format the values of a sweep with the last part of their keys, as in ``distill_weight=10``."""
+    return ", ".join(f"{key.rpartition('.')[2]}={swept_value(value)}" for key, value in values.items())
+
+
+def swept_value(value: Any) -> str:
+    """Format one value of a sweep."""
+    return str(value).removesuffix(".0") if isinstance(value, float) else str(value)
 
 
 def per_class(replicates: Iterable[EvaluatedReplicate]) -> pd.DataFrame:

@@ -207,10 +207,11 @@ def _table(results: Sequence[Result]) -> Table:
             row.paper_marks = footnotes.mark_deviations(result, row.papers[0].differs)
         rows.append(row)
 
-    # Rank only rows with the same videos as the first.
+    # Rank only rows with the same videos as the first. Marking the best value of a sweep would be tuning on them.
+    has_sweep = len({result.family for result in results}) < len(results)
     means = pd.Series([math.nan if row.marks else row.result.mean(columns[0].name) for row in rows])
     for row, rank in zip(rows, means.rank(method="min", ascending=not columns[0].higher_is_better), strict=True):
-        row.best = rank == 1 and means.count() > 1
+        row.best = rank == 1 and means.count() > 1 and not has_sweep
     manifests = list(dict.fromkeys(replicate.metrics["manifest"] for replicate in replicates))
     return Table(first.dataset, first.protocol, columns, manifests, rows, footnotes)
 

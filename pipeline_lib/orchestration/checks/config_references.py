@@ -11,7 +11,7 @@ from pipeline_lib.config.experiments import IMAGENET, RANDOM, Ensemble, Experime
 from pipeline_lib.config.merge import Sources
 from pipeline_lib.config.motions import METHODS
 from pipeline_lib.config.registry import TASKS
-from pipeline_lib.config.root import SELECTED, Config
+from pipeline_lib.config.root import Config
 from pipeline_lib.orchestration.checks.experiment_config import (
     Problems,
     empty_or_repeated,
@@ -164,7 +164,7 @@ def _dependency_problems(config: Config) -> Problems:
 def _name_problems(config: Config) -> Problems:
     for section, names in (("targets", config.targets), ("tables", config.tables)):
         for name in names:
-            if name in RULES or name == SELECTED:
+            if name in RULES:
                 yield f"{section}.{name}", "the workflow reserves this name. Choose another one."
             if name in config.experiments or (section == "tables" and name in config.targets):
                 yield f"{section}.{name}", "an experiment or a target has the same name. Choose another one."

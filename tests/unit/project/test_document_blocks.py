@@ -133,7 +133,7 @@ def check_flowdistill(words: Sequence[str], plan: Plan) -> None:
         values = [str(each) for each in (value if isinstance(value, list | tuple) else [value]) if each]
         if option != "protocol":
             check_names(
-                plan, [value for value in values if not Path(value).suffix and value not in ("selected", FIT_OUTPUT)]
+                plan, [value for value in values if not Path(value).suffix and value not in ("report", FIT_OUTPUT)]
             )
         elif unknown := [each for each in values if each not in plan.configuration.protocols]:
             raise ValueError(f"there is no protocol `{unknown[0]}`")

@@ -459,8 +459,8 @@ MISTAKES: list[tuple[dict[str, Any], str, tuple[str, ...]]] = [
         ("`format: table`",),
     ),
     (
-        {"targets": {"selected": {"description": "x", "experiments": ["d3d_demo"]}}},
-        "targets.selected",
+        {"targets": {"report": {"description": "x", "experiments": ["d3d_demo"]}}},
+        "targets.report",
         (),
     ),
 ]

@@ -19,6 +19,7 @@ def test_extends_merges_deeply_without_changing_the_parent(planned: Any) -> None
     assert grandchild.model.options == parent.model.options | {"depth_multiplier": 0.5} != parent.model.options
     assert grandchild.seeds == [7]
     assert other.objective.name == "classification"
+    assert parent.description not in grandchild.description and "child" in grandchild.description
 
 
 def test_a_sweep_creates_experiments_and_a_target_that_compares_them(planned: Any) -> None:
@@ -35,6 +36,20 @@ def test_a_sweep_creates_experiments_and_a_target_that_compares_them(planned: An
     assert plan.experiments_of("single") == ["single"]
     assert plan.experiments_of("grid") == ["grid_pooled_True_lr_1em05", "grid_pooled_True_lr_0p1"]
     assert plan.replicate("grid_pooled_True_lr_0p1").recipe.schedule.lr == 0.1
+
+
+def test_a_target_can_name_a_sweep(planned: Any) -> None:
+    experiments = {"lam": {"extends": "d3d_demo", "sweep": {"objective.distill_weight": [1, 10]}}}
+    implicit = {"description": "x", "experiments": ["baseline_demo", "lam"]}
+    targets = {"implicit": implicit, "explicit": implicit | {"compare": [["lam", "baseline_demo"]]}}
+    plan = planned({"experiments": experiments, "targets": targets})
+    for report in map(plan.report, targets):
+        assert report.pairs == [("lam_distill_weight_1", "baseline_demo"), ("lam_distill_weight_10", "baseline_demo")]
+        assert [(entry.sweep, entry.swept) for entry in report.experiments] == [
+            (None, {}),
+            ("lam", {"objective.distill_weight": 1}),
+            ("lam", {"objective.distill_weight": 10}),
+        ]
 
 
 @pytest.mark.parametrize(
