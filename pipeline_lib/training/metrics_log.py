@@ -146,7 +146,7 @@ class MetricsLog:
         self.content = bytearray()
         self._writer: Any = None
         self._progress: Progress | None = None
-        self._validation = ""
+        self._notes = dict.fromkeys(("loss", "validation", "speed"), "")
 
     @contextmanager
     def open(self, step: int) -> Iterator[None]:
@@ -180,7 +180,6 @@ class MetricsLog:
 
     def step_done(self, step: int, lr: float) -> None:
         """Advance the progress bar to ``step`` and, if due, log the mean losses and the learning rate."""
-        note = ""
         if step % self.recipe.log_every == 0 or step == self.recipe.steps:
             values = {"lr": lr, **self.losses.take()}
             now = time.monotonic()
@@ -189,10 +188,9 @@ class MetricsLog:
             self._last_step = step
             self.write(step, values, clips_per_second=rate, gigabytes=peak_gigabytes(self.device))
             # There is no loss if every step since the last line was skipped.
-            loss = f"loss {values['total']:.4g}, " if "total" in values else ""
-            note = f"{loss}{self._validation}{rate:.0f} clips/s"
-        if self._progress is not None:
-            self._progress.advance(1, note)
+            self._notes["loss"] = f"loss {values['total']:.4g}" if "total" in values else ""
+            self._notes["speed"] = f"{rate:.0f} clips/s"
+        self._advance(1)
 
     def validation_done(self, step: int, values: Mapping[str, float]) -> None:
         """Log the metrics of a validation, and show the main one in the progress bar."""
@@ -201,7 +199,12 @@ class MetricsLog:
         names = [name for name in values if name not in ("validation_loss", "validation_videos")]
         for name in names[:1]:
             label = name.replace("validation_", "val ")
-            self._validation = f"{label} {values[name]:.3g} on {values['validation_videos']} videos, "
+            self._notes["validation"] = f"{label} {values[name]:.3g} on {values['validation_videos']} videos"
+        self._advance(0)
+
+    def _advance(self, num_steps: int) -> None:
+        if self._progress is not None:
+            self._progress.advance(num_steps, ", ".join(filter(None, self._notes.values())))
 
     def state(self) -> dict[str, Any]:
         """Write the file and return the state to checkpoint. Call on rank 0 only."""

@@ -103,7 +103,7 @@ def losses(logs: Logs) -> list[RenderedPlot]:
                 all_terms.index(term),
             )
         title = f"{name}\n{_validated_on(logs[name])}" if VALIDATION in terms else name
-        axes.set(title=title, ylim=(0, None))
+        axes.set(title=title, ylim=(0, 1.05 * axes.get_ylim()[1]))
     add_legend(figure)
     caption = "The logged loss and its terms, with their moving averages. A band is the range of three or more runs."
     if VALIDATION in all_terms:

@@ -186,6 +186,14 @@ def test_tensorboard_keeps_the_resumed_step_and_drops_earlier_runs(tmp_path):
     assert shown(0, 3) == [1, 2, 3]
 
 
+def test_the_progress_ends_with_the_last_validation_and_its_number_of_videos(tmp_path):
+    log = metrics_log(tmp_path)
+    with log.open(8):
+        log.step_done(9, lr=0.1)
+        log.validation_done(9, {"validation_loss": 1.0, "validation_top1": 0.25, "validation_videos": 64})
+        assert "0.25 on 64 videos" in log._progress.note
+
+
 def test_tensorboard_groups_the_metrics(tmp_path):
     log = metrics_log(tmp_path)
     with log.open(0):
