@@ -7,7 +7,6 @@ from functools import partial
 from pathlib import Path, PurePosixPath
 from typing import Any, Protocol
 
-import av
 import cv2
 import numpy as np
 import simplejpeg
@@ -19,15 +18,14 @@ from flowdistill.flow.frame_folders import probe_input
 from pipeline_lib import __version__
 from pipeline_lib.artifacts.checksums import CorruptFileError
 from pipeline_lib.artifacts.layout import Layout
-from pipeline_lib.artifacts.progress import Progress
 from pipeline_lib.artifacts.provenance import read_record
 from pipeline_lib.config.data import FrameFormat
 from pipeline_lib.motion.quantize import Quantization, decode_image
 from pipeline_lib.utils.errors import UserError, counted
-from pipeline_lib.video.content import digest_as, file_identity, printable
+from pipeline_lib.video.content import digest_as, printable
 from pipeline_lib.video.decode import DecodingError, DecodingOptions, decode_video
-from pipeline_lib.video.probe import Probe, unreadable
-from pipeline_lib.video.probe_pool import ProbeCache, probe_each
+from pipeline_lib.video.probe import Probe
+from pipeline_lib.video.probe_pool import ProbeCache, probe_files
 from pipeline_lib.video.shards import Shard, ShardVideo
 
 logger = logging.getLogger(__name__)
@@ -116,31 +114,11 @@ class FrameOptions:
 
 def probe_videos(paths: Sequence[Path], cache_file: Path, num_workers: int) -> dict[Path, Probe]:
     """Decode each new or changed video once, to count its frames and to find damage before any motion is computed."""
-    cache = ProbeCache(cache_file, f"{__version__} {av.__version__}")
-    probes = {}
-    pending = {}
-    for path in paths:
-        if printable(str(path)) != str(path):
-            probes[path] = Probe(problem="the path is not valid UTF-8; rename it")
-            continue
-        try:
-            identity = file_identity(path)
-            cached = cache.find(str(path), identity)
-        except OSError as error:
-            cached = Probe(problem=unreadable(error))
-        if cached is None:
-            pending[str(path)] = identity
-        else:
-            probes[path] = cached
-
-    if pending:
-        with Progress("checking", len(pending), "videos") as progress:
-            for name, probe in probe_each(pending, num_workers, True, _PROBE_SECONDS, probe_input):
-                probes[Path(name)] = probe
-                if not probe.transient:
-                    cache.store(name, pending[name], probe)
-                progress.advance()
-    return probes
+    files = {str(path): path for path in paths if printable(str(path)) == str(path)}
+    cache = ProbeCache(cache_file, __version__)
+    probes, _ = probe_files(files, cache, num_workers, True, _PROBE_SECONDS, probe_input)
+    not_utf8 = Probe(problem="the path is not valid UTF-8; rename it")
+    return {path: probes.get(str(path), not_utf8) for path in paths}
 
 
 def _to_rgb(luma: np.ndarray, u: np.ndarray, v: np.ndarray) -> np.ndarray:

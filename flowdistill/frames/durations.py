@@ -1,75 +1,52 @@
 """Probe the files of an observation, and lay them end to end on one clock."""
 
-import json
-from collections.abc import Sequence
-from contextlib import suppress
+from collections import defaultdict
+from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from functools import cache
 from pathlib import Path
 
-import av
-
 from flowdistill.temporal.observation import Observation
-from pipeline_lib.artifacts.atomic import write_bytes
 from pipeline_lib.artifacts.checksums import digest
-from pipeline_lib.artifacts.fingerprint import code_identity
 from pipeline_lib.utils.caches import private_folder
 from pipeline_lib.utils.errors import UserError
-from pipeline_lib.utils.storage import is_remote
-from pipeline_lib.video.content import file_identity
+from pipeline_lib.utils.storage import as_path
 from pipeline_lib.video.probe import Probe
-from pipeline_lib.video.probe_pool import probe_in_turn
+from pipeline_lib.video.probe_pool import ProbeCache, probe_each, probe_files
 
 END_TOLERANCE_SECONDS = 1.0
 """How far a trial or an event may reach past the end of a video, because people round times up."""
-_MIN_STORED_BYTES = 2**20
-"""Smaller videos are probed so quickly that their probes are not worth a file."""
-# Probing starts a process, and a study is read again after every change of its sheet.
-_PROBES: dict[object, Probe] = {}
 
 
 @cache
-def _probing_code() -> str:
-    return digest([code_identity("manifest", [Probe.__module__]), av.__version__])
+def _probe_cache(folder: str, decode: bool) -> ProbeCache:
+    """Open this machine's cache for the videos of one folder. A single log for all folders would grow without limit."""
+    root = private_folder()
+    return ProbeCache(root and root / "probes" / f"{digest([folder, decode])}.jsonl", f"decode={decode}")
 
 
-def _cache_file(file: str, identity: tuple[int, int]) -> Path | None:
-    """Return the file in which this machine keeps the probe of a video, until the video or the code changes."""
-    folder = private_folder()
-    if folder is None or identity[0] < _MIN_STORED_BYTES:
-        return None
-    path = Path(file).resolve()
-    return folder / "probes" / digest([_probing_code(), str(path), path.stat().st_ino, identity])
+def _probe(files: Iterable[str], decode: bool) -> dict[str, Probe]:
+    """Probe videos through the cache, because a study is read again after every change of its sheet."""
+    folders: dict[str, dict[str, Path]] = defaultdict(dict)
+    for file in files:
+        path = as_path(file)
+        folders[str(path.absolute().parent)][file] = path
 
-
-def _recall(file: str, identity: tuple[int, int]) -> Probe | None:
-    """Return the probe of an unchanged video from this process or from an earlier one."""
-    cache_file = None if (file, identity) in _PROBES else _cache_file(file, identity)
-    if cache_file:
-        with suppress(OSError, ValueError, TypeError, KeyError):
-            _PROBES[file, identity] = Probe.from_json(json.loads(cache_file.read_bytes()))
-    return _PROBES.get((file, identity))
-
-
-def _remember(file: str, identity: tuple[int, int], probe: Probe) -> None:
-    _PROBES[file, identity] = probe
-    with suppress(OSError):
-        cache_file = _cache_file(file, identity)
-        if cache_file:
-            write_bytes(cache_file, json.dumps(probe.to_json()).encode())
+    probes: dict[str, Probe] = {}
+    for folder, paths in folders.items():
+        try:
+            probes |= probe_files(paths, _probe_cache(folder, decode), 0, decode)[0]
+        except OSError:
+            # The temporary folder may be full.
+            probes |= probe_each(paths, 0, decode)
+    return probes
 
 
 def probe_durations(files: Sequence[str]) -> dict[str, Probe]:
     """Probe the headers of videos, and decode a video only if its header does not state the duration."""
-    identities = {file: file_identity(Path(file)) for file in files if not is_remote(file) and Path(file).is_file()}
-    known = {file: _recall(file, identity) for file, identity in identities.items()}
-    probes = probe_in_turn([file for file in files if not known.get(file)], decode=False)
-    probes |= probe_in_turn([file for file, probe in probes.items() if probe.usable and not probe.seconds], decode=True)
-
-    for file, probe in probes.items():
-        if file in identities and probe.usable and not probe.transient:
-            _remember(file, identities[file], probe)
-    return {file: known.get(file) or probes[file] for file in files}
+    probes = _probe(files, decode=False)
+    probes |= _probe([file for file, probe in probes.items() if probe.usable and not probe.seconds], decode=True)
+    return {file: probes[file] for file in files}
 
 
 def probe_duration(file: str) -> Probe:

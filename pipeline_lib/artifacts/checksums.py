@@ -159,11 +159,12 @@ def append_checked_line(path: Path, value: Mapping[str, Any]) -> None:
         file.write(f"\n{json.dumps(with_checksum(value))}\n")
 
 
-def read_checked_lines(path: Path) -> Iterator[dict[str, Any]]:
-    """Yield the entries of a log, if it exists. Lines corrupted by a kill, a power loss or bit rot are skipped."""
+def read_checked_lines(path: Path, start: int = 0) -> Iterator[dict[str, Any]]:
+    """Yield the entries of a log from byte ``start`` on, if it exists. Truncated and corrupt lines are skipped."""
     if not path.is_file():
         return
-    with open(path, encoding="utf-8", errors="replace") as file:
+    with open(path, "rb") as file:
+        file.seek(start)
         for line in file:
             try:
                 value = json.loads(line)

@@ -7,17 +7,10 @@ from operator import attrgetter
 from pathlib import Path
 from typing import Any
 
-import av
-
-from pipeline_lib.artifacts.checksums import (
-    digest,
-)
-from pipeline_lib.artifacts.fingerprint import code_identity
 from pipeline_lib.artifacts.layout import (
     SPLIT,
     shard_names,
 )
-from pipeline_lib.artifacts.progress import Progress
 from pipeline_lib.config.data import DatasetConfig, Filter
 from pipeline_lib.datasets.annotation_files import composed
 from pipeline_lib.datasets.matching import (
@@ -47,10 +40,10 @@ from pipeline_lib.manifest.summarize import (
     UNMATCHED,
 )
 from pipeline_lib.utils.errors import UserError, counted, first_few
-from pipeline_lib.video.content import file_identity, printable
+from pipeline_lib.video.content import printable
 from pipeline_lib.video.ffmpeg import SOURCE_KEYS
-from pipeline_lib.video.probe import Probe, unreadable
-from pipeline_lib.video.probe_pool import ProbeCache, probe_each
+from pipeline_lib.video.probe import Probe
+from pipeline_lib.video.probe_pool import ProbeCache, probe_files
 
 
 def shard_index(id: str, num_shards: int) -> int:
@@ -70,34 +63,9 @@ def probe_all(
     if dataset.probe == "none":
         return {}, 0
 
-    decode = dataset.probe == "decode"
-    code = code_identity("manifest", ["pipeline_lib.video.probe"])
-    cache = ProbeCache(cache_file, digest({"code": code, "decode": decode, "av": av.__version__}))
-
     files = {video.path: index.file(video.path) for video in videos if video.path and not video.reason}
-    probes: dict[str, Probe] = {}
-    waiting: dict[str, tuple[int, int]] = {}
-    for path, file in files.items():
-        try:
-            identity = file_identity(file)
-            cached = cache.find(path, identity)
-        except OSError as error:
-            cached = Probe(problem=unreadable(error), transient=True)
-        if cached is None:
-            waiting[path] = identity
-        else:
-            probes[path] = cached
-
-    num_cached = len(probes)
-    if waiting:
-        with Progress("probing", len(files), "videos", initial=num_cached) as progress:
-            for path, probe in probe_each(list(waiting), num_workers, decode, dataset.probe_timeout_seconds):
-                probes[path] = probe
-                # What the machine may have caused is tried again by the next run.
-                if not probe.transient:
-                    cache.store(path, waiting[path], probe)
-                progress.advance()
-    return probes, num_cached
+    cache = ProbeCache(cache_file, dataset.probe)
+    return probe_files(files, cache, max(1, num_workers), dataset.probe == "decode", dataset.probe_timeout_seconds)
 
 
 def _reason(video: ListedVideo, probe: Probe, dataset: DatasetConfig) -> str:

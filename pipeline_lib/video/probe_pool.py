@@ -3,10 +3,11 @@
 import gc
 import math
 import multiprocessing
+import random
 import subprocess
 import sys
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import closing, contextmanager, suppress
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import closing, contextmanager, nullcontext, suppress
 from functools import cache, partial
 from multiprocessing.connection import Connection
 from multiprocessing.pool import ThreadPool
@@ -14,51 +15,76 @@ from pathlib import Path
 from threading import Lock
 from typing import Any, cast
 
+import av
+
 from pipeline_lib.artifacts.checksums import append_checked_line, digest, read_checked_lines
+from pipeline_lib.artifacts.fingerprint import code_identity
+from pipeline_lib.artifacts.progress import Progress
 from pipeline_lib.utils.caches import python_environment
 from pipeline_lib.utils.cpu import isolated_workers, worker_context
 from pipeline_lib.utils.platforms import CAN_FORK, address_space_bytes, exit_after, has_timed_out, limit_resources
 from pipeline_lib.utils.storage import as_path, local_copy
-from pipeline_lib.video.content import digest_as, read_through
+from pipeline_lib.video.content import digest_as, file_identity, read_through
 from pipeline_lib.video.ffmpeg import DECODER_BYTES
 from pipeline_lib.video.probe import Probe, probe_file, unreadable
 
 
 class ProbeCache:
-    """A log of probes, found by path or by content. Use it while holding the manifest's ``artifact_lock``.
+    """A log of probes, found by path or by content. Several threads and processes can use one log at once.
 
     Args:
-        path: The log file.
-        origin: Identifies the probing code, its options and the PyAV version. A log with another origin is dropped.
+        path: The log file, or None to keep the probes in memory.
+        variant: Identifies how the probes are made. A log from another variant, probing code or PyAV is dropped.
 
     Attributes:
-        entries: Path → (the ``file_identity`` when it was probed, probe), as found on opening.
+        entries: Path → (the ``file_identity`` when it was probed, probe).
     """
 
-    def __init__(self, path: Path, origin: str) -> None:
+    def __init__(self, path: Path | None, variant: str) -> None:
         self._path = path
-        self._origin = digest([origin, list(Probe().to_json())])
-        self.entries = {}
+        code = code_identity("manifest", [Probe.__module__])
+        self._origin = digest([variant, code, av.__version__, list(Probe().to_json())])
+        self.entries: dict[str, tuple[tuple[int, ...], Probe]] = {}
         # The suffix is part of the key because it can decide the container format.
         self._by_size: dict[tuple[int, str], dict[str, Probe]] = {}
-        for entry in read_checked_lines(path):
-            if entry["origin"] == self._origin:
-                identity = tuple(entry["identity"])
-                probe = Probe.from_json(entry["probe"])
-                self.entries[entry["path"]] = (identity, probe)
-                if probe.content_digest:
-                    key = (identity[0], Path(entry["path"]).suffix.lower())
-                    self._by_size.setdefault(key, {})[probe.content_digest] = probe
-        if not self.entries:
+        self._num_bytes_read = 0
+        self._lock = Lock()
+
+        self.refresh()
+        if path is not None and self._num_bytes_read and not self.entries:
             path.unlink(missing_ok=True)
+            self._num_bytes_read = 0
+
+    def refresh(self) -> None:
+        """Read the probes that have been added to the log since the last call."""
+        if self._path is None:
+            return
+        with self._lock, suppress(FileNotFoundError):
+            num_bytes = self._path.stat().st_size
+            for entry in read_checked_lines(self._path, self._num_bytes_read):
+                if entry["origin"] == self._origin:
+                    self._add(entry["path"], tuple(entry["identity"]), Probe.from_json(entry["probe"]))
+            self._num_bytes_read = num_bytes
+
+    def _add(self, path: str, identity: tuple[int, ...], probe: Probe) -> None:
+        self.entries[path] = (identity, probe)
+        if probe.content_digest:
+            key = (identity[0], Path(path).suffix.lower())
+            self._by_size.setdefault(key, {})[probe.content_digest] = probe
+
+    def get(self, path: str, identity: tuple[int, int]) -> Probe | None:
+        """Return the probe of a file that has been neither touched nor moved."""
+        stored_identity, probe = self.entries.get(path, (None, None))
+        return probe if stored_identity == identity else None
 
     def find(self, path: str, identity: tuple[int, int]) -> Probe | None:
         """Return the probe of an unchanged file, even if it was moved, renamed, copied or touched.
 
         Such a file is recognized by its digest, which is much faster than decoding it.
         """
-        if path in self.entries and self.entries[path][0] == identity:
-            return self.entries[path][1]
+        probe = self.get(path, identity)
+        if probe is not None:
+            return probe
         candidates = self._by_size.get((identity[0], Path(path).suffix.lower()))
         # The digest of a folder of frames does not cover its pixels.
         if not candidates or not as_path(path).is_file():
@@ -76,8 +102,12 @@ class ProbeCache:
             identity: Its size and modification time. The entry is valid while they are unchanged.
             probe: The result.
         """
-        entry = {"origin": self._origin, "path": path, "identity": identity, "probe": probe.to_json()}
-        append_checked_line(self._path, entry)
+        with self._lock:
+            self._add(path, identity, probe)
+            if self._path is not None:
+                entry = {"origin": self._origin, "path": path, "identity": identity, "probe": probe.to_json()}
+                self._path.parent.mkdir(parents=True, exist_ok=True)
+                append_checked_line(self._path, entry)
 
 
 # Decoding can be slower than real time: one core decodes 60 fps 4K video at about 25 fps.
@@ -174,72 +204,124 @@ def _shared_pool(decode: bool) -> _WorkerPool:
     return _WorkerPool(decode, _MAX_TIMEOUT_SECONDS, probe_file)
 
 
+@contextmanager
+def _prober(num_workers: int, decode: bool, seconds: float, probe: ProbeFunction) -> Iterator[Callable[[str], Probe]]:
+    """Yield a function that probes local files in child processes. ``probe_each`` describes the arguments."""
+    if multiprocessing.current_process().daemon:
+        # A DataLoader or Pool worker may not have children.
+        yield partial(_guarded_probe, probe, decode=decode)
+    elif num_workers or CAN_FORK:
+        # A plain fork starts in milliseconds, without waiting for the fork server's imports.
+        context = _CONTEXT if num_workers else multiprocessing.get_context("fork")
+        with closing(_WorkerPool(decode, seconds, probe, context)) as pool:
+            yield pool.ask
+    else:
+        # Without fork, a child has to import the decoders first, so it is kept for later calls.
+        assert probe is probe_file
+        yield lambda file: _shared_pool(decode).ask(str(Path(file).absolute()))
+
+
 def probe_each(
-    paths: Iterable[str], num_workers: int, decode: bool, seconds: float, probe: ProbeFunction = probe_file
+    paths: Iterable[str],
+    num_workers: int,
+    decode: bool,
+    seconds: float = _MAX_TIMEOUT_SECONDS,
+    probe: ProbeFunction = probe_file,
+    recall: Callable[[str], Probe | None] = lambda _: None,
 ) -> Iterator[tuple[str, Probe]]:
-    """Probe files in parallel and yield ``(path, probe)`` in completion order.
+    """Probe files in child processes, and yield ``(path, probe)`` in completion order.
 
     Args:
         paths: Video files, URLs in object storage, or frame directories.
-        num_workers: Number of worker processes.
+        num_workers: Number of worker processes. With 0, a single child that starts quickly probes the files in turn.
         decode: Decode all frames instead of only the first.
         seconds: Timeout per file, extended to ten times the video's duration (at most an hour). On timeout the worker
             is replaced and the file is retried once.
-        probe: Probing function. Must be picklable.
+        probe: Probing function. It must be picklable, and any other than the default needs workers.
+        recall: Called when it is a file's turn. If it returns a probe, the file is not read.
     """
-    pool = _WorkerPool(decode, seconds, probe)
 
     def probe_one(path: str) -> tuple[str, Probe]:
+        result = recall(path)
+        if result is not None:
+            return path, result
         try:
             with local_copy(path) as file:
-                result = pool.ask(str(file))
+                result = ask(str(file))
                 if result.problem.startswith(TIMED_OUT):
                     # The file server may have stalled rather than the decoder. The retry reports any read error.
                     with suppress(OSError):
                         read_through(file)
-                    result = pool.ask(str(file))
+                    result = ask(str(file))
         except FileNotFoundError:
             result = _VANISHED
         return path, result
 
-    try:
-        with ThreadPool(max(1, num_workers)) as threads:
+    with _prober(num_workers, decode, seconds, probe) as ask:
+        if not num_workers:
+            yield from map(probe_one, paths)
+            return
+        with ThreadPool(num_workers) as threads:
             yield from threads.imap_unordered(probe_one, paths)
-    finally:
-        pool.close()
 
 
-@contextmanager
-def _prober(decode: bool) -> Iterator[Callable[[str], Probe]]:
-    """Yield a function that probes local files in a child process.
+def probe_files(
+    files: Mapping[str, Path],
+    cache: ProbeCache,
+    num_workers: int,
+    decode: bool,
+    seconds: float = _MAX_TIMEOUT_SECONDS,
+    probe: ProbeFunction = probe_file,
+) -> tuple[dict[str, Probe], int]:
+    """Probe the files that a cache does not know. Processes that share the cache also share the work.
 
-    On Linux the child is a plain fork, which starts in milliseconds. On other platforms a child has to import the
-    decoders first, so it is kept for later calls.
+    Args:
+        files: Each video's path as text, and as a ``Path``, which in object storage may know its status already.
+        cache: The probes that were made with the same ``decode`` and ``probe``.
+        num_workers: As for ``probe_each``. With 0, no progress is shown.
+        decode: As for ``probe_each``.
+        seconds: As for ``probe_each``.
+        probe: As for ``probe_each``.
+
+    Returns:
+        The probes by path, in the order of ``files``, and the number of cache hits.
     """
-    if multiprocessing.current_process().daemon:
-        # A DataLoader or Pool worker may not have children.
-        yield partial(_guarded_probe, probe_file, decode=decode)
-    elif not CAN_FORK:
-        yield lambda file: _shared_pool(decode).ask(str(Path(file).absolute()))
-    else:
-        pool = _WorkerPool(decode, _MAX_TIMEOUT_SECONDS, probe_file, multiprocessing.get_context("fork"))
-        with closing(pool):
-            yield pool.ask
-
-
-def probe_in_turn(paths: Iterable[str], decode: bool) -> dict[str, Probe]:
-    """Probe several files in one child process, which is replaced if the decoder crashes."""
     probes = {}
-    with _prober(decode) as ask:
-        for path in paths:
-            with local_copy(path) as file:
-                probes[path] = ask(str(file))
-    return probes
+    identities = {}
+    for path, file in files.items():
+        try:
+            identity = file_identity(file)
+            cached = cache.find(path, identity)
+        except OSError as error:
+            cached = Probe(problem=unreadable(error), transient=True)
+        if cached is None:
+            identities[path] = identity
+        else:
+            probes[path] = cached
+    num_cached = len(probes)
+    if not identities:
+        return probes, num_cached
+
+    def recall(path: str) -> Probe | None:
+        cache.refresh()
+        return cache.get(path, identities[path])
+
+    # In the same order, processes would all probe the same file at the same time.
+    paths = random.Random().sample(list(identities), len(identities))
+    with Progress("probing", len(files), "videos", num_cached) if num_workers else nullcontext() as progress:
+        for path, result in probe_each(paths, num_workers, decode, seconds, probe, recall):
+            probes[path] = result
+            # A failure that the machine may have caused is retried by the next run.
+            if not result.transient and cache.get(path, identities[path]) is None:
+                cache.store(path, identities[path], result)
+            if progress is not None:
+                progress.advance()
+    return {path: probes[path] for path in files}, num_cached
 
 
 def probe_safely(path: str, decode: bool = True) -> Probe:
     """Probe one file in a child process, so that a crash of the decoder does not end the caller."""
-    return probe_in_turn([path], decode)[path]
+    return dict(probe_each([path], 0, decode))[path]
 
 
 def run_in_subprocess(script: str, arguments: Sequence[str], seconds: float) -> "subprocess.CompletedProcess[bytes]":

@@ -6,22 +6,23 @@ import pytest
 from study_files import write_recording
 
 from flowdistill.frames import durations
+from pipeline_lib.video import probe_pool
 
 
 def test_a_stored_probe_is_reused_until_the_video_changes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(durations, "private_folder", lambda: tmp_path)
-    monkeypatch.setattr(durations, "_MIN_STORED_BYTES", 0)
     video = tmp_path / "a.mp4"
 
     def seconds_in_new_process() -> float | None:
-        monkeypatch.setattr(durations, "_PROBES", {})
+        durations._probe_cache.cache_clear()
         return durations.probe_duration(str(video)).seconds
 
     write_recording(video, 0, seconds=2)
     assert seconds_in_new_process() == 2
     [stored] = tmp_path.glob("probes/*")
-    stored.write_text(stored.read_text().replace('"seconds": 2.0', '"seconds": 5.0'))
-    assert seconds_in_new_process() == 5
+    with monkeypatch.context() as patch:
+        patch.setattr(probe_pool, "probe_each", None)
+        assert seconds_in_new_process() == 2
 
     stored.write_text("damaged")
     assert seconds_in_new_process() == 2

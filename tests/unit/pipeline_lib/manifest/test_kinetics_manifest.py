@@ -12,11 +12,11 @@ import pytest
 
 from pipeline_lib.config.data import DatasetConfig
 from pipeline_lib.config.job_specs import ManifestSpec
-from pipeline_lib.manifest import steps
 from pipeline_lib.manifest.build import build_manifest
 from pipeline_lib.manifest.steps import shard_index
 from pipeline_lib.manifest.summarize import check_table
 from pipeline_lib.utils.errors import UserError
+from pipeline_lib.video import probe_pool
 from pipeline_lib.video.ffmpeg import ffmpeg_executable
 
 pytestmark = pytest.mark.media
@@ -108,7 +108,7 @@ def test_an_unchanged_dataset_gives_identical_bytes_without_probing_again(
     def probe_nothing(*_: object) -> None:
         raise AssertionError("probed again")
 
-    monkeypatch.setattr(steps, "probe_each", probe_nothing)
+    monkeypatch.setattr(probe_pool, "probe_each", probe_nothing)
     build_manifest(_spec(sample), built, 2)
     assert {path: path.read_bytes() for path in before} == before
 

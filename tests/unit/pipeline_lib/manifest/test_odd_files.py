@@ -19,9 +19,9 @@ from pipeline_lib.config.data import DatasetConfig, FrameFormat
 from pipeline_lib.config.job_specs import FramesSpec, ManifestSpec
 from pipeline_lib.datasets.matching import videos_fingerprint
 from pipeline_lib.datasets.schema import ListedVideo, reject_unusable
-from pipeline_lib.manifest import steps
 from pipeline_lib.manifest.build import build_manifest
 from pipeline_lib.manifest.summarize import check_table
+from pipeline_lib.video import probe_pool
 from pipeline_lib.video.extract_frames import extract_frames
 from pipeline_lib.video.ffmpeg import ffmpeg_executable
 from pipeline_lib.video.probe import Probe
@@ -196,7 +196,7 @@ def test_videos_with_transient_failures_are_probed_again(tmp_path: Path, monkeyp
     for name in ("a", "b"):
         _clip(tmp_path / f"videos/run/{name}.mp4", seconds=1.0 if name == "a" else 1.2)
     output = tmp_path / "manifest"
-    real = steps.probe_each
+    real = probe_pool.probe_each
     problems = [
         "unreadable: Permission denied",
         "unreadable: Stale file handle",
@@ -208,11 +208,11 @@ def test_videos_with_transient_failures_are_probed_again(tmp_path: Path, monkeyp
         def away(paths: Any, *_: Any, problem: str = problem) -> Any:
             return iter([(path, Probe(problem=problem, transient=True)) for path in paths])
 
-        monkeypatch.setattr(steps, "probe_each", away)
+        monkeypatch.setattr(probe_pool, "probe_each", away)
         (output / "summary.json").unlink(missing_ok=True)
         with pytest.raises(Exception, match="2 of 2"):
             _build(_dataset(tmp_path / "videos"), output)
-    monkeypatch.setattr(steps, "probe_each", real)
+    monkeypatch.setattr(probe_pool, "probe_each", real)
     rows = _build(_dataset(tmp_path / "videos"), output)
     assert Counter(row["status"] for row in rows.values()) == {"accepted": 2}
 

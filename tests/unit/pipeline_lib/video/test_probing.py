@@ -13,6 +13,7 @@ import pytest
 from hostile_decoder import hostile_probe
 
 from pipeline_lib.video import probe_pool
+from pipeline_lib.video.content import file_identity
 from pipeline_lib.video.ffmpeg import ffmpeg_executable
 from pipeline_lib.video.probe import READING_OPTIONS, Probe, probe_file
 from pipeline_lib.video.probe_pool import ProbeCache, probe_each
@@ -148,6 +149,19 @@ def test_cache_keeps_what_was_stored_before_an_interruption(tmp_path: Path) -> N
     assert ProbeCache(path, "code").entries == {"a.mp4": ((10, 20), probe)}
     assert ProbeCache(path, "edited code").entries == {}
     assert not path.exists()
+
+
+def test_a_file_that_another_process_has_probed_meanwhile_is_not_probed_again(tmp_path: Path) -> None:
+    files = {str(tmp_path / name): tmp_path / name for name in ("a.mp4", "b.mp4")}
+    for path in files.values():
+        path.write_text(path.name)
+    cache, other_cache = (ProbeCache(tmp_path / "probes.jsonl", "x") for _ in range(2))
+    first, second = files
+    other_cache.store(first, file_identity(files[first]), Probe(num_frames=7))
+
+    probes, _ = probe_pool.probe_files(files, cache, 0, decode=True)
+    assert probes[first].num_frames == 7 and probes[second].problem.startswith("not a video")
+    assert probe_pool.probe_files(files, ProbeCache(tmp_path / "probes.jsonl", "x"), 0, decode=True) == (probes, 2)
 
 
 @pytest.mark.usefixtures("forked_prober")
