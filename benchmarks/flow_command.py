@@ -107,7 +107,7 @@ def main() -> None:
         reference = measure([sys.executable, "-c", REFERENCE, video, folder / "opencv", cores()])
 
         names = sorted(path.name for path in (folder / "opencv").iterdir())
-        assert names == sorted(path.name for path in (folder / "ours/clip").iterdir())
+        assert names == sorted(path.name for path in (folder / "ours/clip").glob("*.jpg"))
         differences = []
         for image in names:
             first, second = (cv2.imread(str(folder / side / image), 0) for side in ("ours/clip", "opencv"))

@@ -4,6 +4,7 @@ import glob
 import logging
 import os
 import re
+import shlex
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
@@ -48,7 +49,7 @@ class MotionOptions:
     ] = None
     short_side: Annotated[int | None, _motion_option(min=16, help="Downscale frames to this short side.")] = None
     size: Annotated[str | None, _motion_option(help="Resize frames to exactly this size.", metavar="WxH")] = None
-    fps: Annotated[float | None, _motion_option(min=0.001, help="Drop frames to reach this frame rate.")] = None
+    fps: Annotated[float | None, _motion_option(min=0.001, help="Drop or repeat frames to reach this rate.")] = None
     normalize_contrast: Annotated[bool, _motion_option("--normalize-contrast", help="Enhance low-contrast video.")] = (
         False
     )
@@ -101,7 +102,7 @@ class FileOptions:
         bool, _file_option("--class-folder", help="Name each output folder PARENT/VIDEO, after the video's own folder.")
     ] = False
     overwrite: Annotated[
-        bool, _file_option("--overwrite", help="Replace results that have other options or come from other videos.")
+        bool, _file_option("--overwrite", help="Replace this command's own files that have other options or sources.")
     ] = False
 
     def file_format(self, kind: "Motion") -> "FileFormat":
@@ -143,6 +144,7 @@ def _visible(folder: Path) -> list[Path]:
 def _find_videos(patterns: Sequence[str], output: Path, class_folder: bool) -> dict[Path, str]:
     """Map the absolute path of each video to its name: the path below the folder that was passed, or its own name."""
     videos: dict[Path, str] = {}
+    root = Path(os.path.normpath(output.absolute()))
     for pattern in patterns:
         _check_local(pattern)
         if not os.path.lexists(pattern) and not glob.has_magic(pattern):
@@ -156,7 +158,15 @@ def _find_videos(patterns: Sequence[str], output: Path, class_folder: bool) -> d
             if ".." in path.parts:
                 path = path.resolve() if path.name == ".." else path.parent.resolve() / path.name
 
-            if class_folder:
+            if path.is_dir() and path.resolve() == output.resolve():
+                raise UserError(
+                    f"--output {output} is a video's own folder of frames. To add the flow to it, pass the folder "
+                    f"above it: --output {shlex.quote(str(path.parent))}"
+                )
+            if path.is_dir() and path.is_relative_to(root):
+                # Frames that are in the output folder already get their flow in place, however they were listed.
+                name = path.relative_to(root)
+            elif class_folder:
                 name = Path(path.parent.name, path.name)
             elif is_folder and Path(video) != Path(pattern):
                 name = Path(video).relative_to(pattern)
@@ -211,7 +221,8 @@ def flow(
     """Compute the optical flow of videos, and write it as denseflow does or as float arrays.
 
     It uses all cores or GPUs, and needs no configuration file.
-    Run the same command again to resume or to add new videos.
+    It only adds files, so the output folder may already hold frames, or be the input folder.
+    Run the same command again to resume or to add new videos, or several times at once to share the work.
     Bad videos are skipped and reported, and the exit status is then 1.
     """
     common.check_output(output / ".flowdistill")
@@ -227,7 +238,8 @@ def flow(
         if any(path.is_dir() for path in paths):
             common.reject_options("folders of frames, whose frame rate is unknown", fps=options.fps)
 
-    from flowdistill.flow.folder import Destination, export_shards, write_motion
+    from flowdistill.flow.folder import ADJUSTED, FAILED, export_shards, write_motion
+    from flowdistill.flow.planning import Destination
     from flowdistill.flow.sources import FrameOptions
 
     destination = Destination(output, files.file_format(kind), files.frames, files.overwrite)
@@ -247,10 +259,13 @@ def flow(
     counts = f"{counted(summary.num_written, 'video')} written, {summary.num_up_to_date} up to date"
     details = f", bound {destination.file_format.bound:g}" if files.format == "jpg" else ""
     print(f"{output}: {counts}, {len(summary.problems)} failed ({kind.method}{details})")
+    if summary.adjustments:
+        adjusted = counted(len(summary.adjustments), "video")
+        print(f"There are warnings about {adjusted}, which are listed in {output / ADJUSTED}.")
     if summary.problems:
         problems = (f"{video}: {problem}" for video, problem in summary.problems.items())
         print("  " + first_few(problems, separator="\n  "))
-        print(f"The failed videos are listed in {summary.report}.")
+        print(f"The failed videos are listed in {output / FAILED}.")
     return 1 if summary.problems else 0
 
 

@@ -1,35 +1,33 @@
-"""Write a video's motion as denseflow does, or as a float array, and keep track of the videos in an output folder.
+"""Write a video's motion as denseflow does, or as a float array, and move the finished files into its folder.
 
 Names and values follow open-mmlab/denseflow at da2cc5e (``writeFlowImages`` and ``convertFlowToImage`` in
 src/common.cpp). An output folder looks like this:
 
-- ``NAME/``: the files of one finished video, and nothing else.
-- ``.NAME.part/``: the files of an unfinished video, and the number of its pairs that are complete.
-- ``.flowdistill/videos/NAME.json``: the source and the options from which ``NAME/`` was made.
+- ``NAME/``: the files of one video, some of which other programs may have written.
+- ``NAME/.flowdistill.json``: the files that this command has written, with their sources and options.
+- ``.NAME.part/``: the unfinished files of a video, and the number of its pairs that are complete.
+- ``.flowdistill/``: the locks, the cached probes and the reports.
 """
 
 import os
-import re
 import shutil
-from collections.abc import Iterator
+from collections.abc import Collection, Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Literal, NamedTuple
+from typing import Literal
 
 import numpy as np
 import torch
-from pydantic import BaseModel, ValidationError
 
-from pipeline_lib.artifacts.atomic import named_faults, write_json
+from pipeline_lib.artifacts.atomic import named_faults
 from pipeline_lib.artifacts.checksums import digest
 from pipeline_lib.artifacts.journal import part_folder
 from pipeline_lib.motion.quantize import encode_image
-from pipeline_lib.utils.platforms import is_link, replace_file
+from pipeline_lib.utils.platforms import replace_file
+from pipeline_lib.video.flow_folders import FRAMES, OutputRecord, VideoInfo, step_suffix, write_records
 
 _PREFIXES = {"u": "flow_x", "v": "flow_y"}
-_OUTPUT_NAME = re.compile(r"(img|flow_[xy]|edges|difference)(_[pm]\d+)?_\d+\.jpg|(flow|edges|difference)\.npy")
-# File managers leave these in any folder that they have shown.
-_DESKTOP_FILES = (".DS_Store", "Thumbs.db", "desktop.ini")
 # NumPy pads a header to a multiple of 64 bytes, with room for the first dimension to grow.
 _NPY_HEADER_BYTES = 128
 
@@ -55,9 +53,10 @@ class FileFormat:
     start_index: int = 0
 
     @property
-    def array_name(self) -> str:
-        """The name of a video's array."""
-        return "flow.npy" if self.channels == ("u", "v") else f"{self.channels[0]}.npy"
+    def output_name(self) -> str:
+        """The name of the motion in a folder's record, such as ``flow_p2``. For an array, it is the file's name."""
+        stem = "flow" if self.channels == ("u", "v") else self.channels[0]
+        return stem + step_suffix(self.frame_offset) + (".npy" if self.format == "npy" else "")
 
     def frame_name(self, frame: int) -> str:
         """Return the name of an RGB frame, counted from 0."""
@@ -65,18 +64,17 @@ class FileFormat:
 
     def image_names(self, pair: int) -> list[str]:
         """Return the name of each channel's image for a pair, counted from 0. It has the source frame's number."""
-        offset = self.frame_offset
-        step = "" if offset == 1 else f"_{'p' if offset > 0 else 'm'}{abs(offset)}"
-        number = pair + max(-offset, 0) + self.start_index
+        step = step_suffix(self.frame_offset)
+        number = pair + max(-self.frame_offset, 0) + self.start_index
         return [f"{_PREFIXES.get(channel, channel)}{step}_{number:05d}.jpg" for channel in self.channels]
 
-    def motion_names(self, num_frames: int) -> Iterator[str]:
-        """Yield the names of all motion files of a video."""
+    def file_names(self, output: str, num_frames: int) -> list[str]:
+        """List the files of the frames or of the motion, given the name of that output."""
+        if output == FRAMES:
+            return list(map(self.frame_name, range(num_frames)))
         if self.format == "npy":
-            yield self.array_name
-            return
-        for pair in range(num_frames - abs(self.frame_offset)):
-            yield from self.image_names(pair)
+            return [self.output_name]
+        return [name for pair in range(num_frames - abs(self.frame_offset)) for name in self.image_names(pair)]
 
     def convert(self, motion: torch.Tensor) -> torch.Tensor:
         """Convert float (N, C, H, W) motion to the values that are stored: uint8 for images, and otherwise float32.
@@ -96,58 +94,49 @@ class FileFormat:
         return clipped.sub_(lowest).mul_(255).div_(self.bound - lowest).round_().byte()
 
 
-class VideoInfo(NamedTuple):
-    """The frames from which motion was computed. The size is in pixels, and ``fps`` is 0 if it is unknown."""
-
-    num_frames: int
-    height: int
-    width: int
-    fps: float
-
-
-class VideoRecord(BaseModel):
-    """The provenance of a finished video.
-
-    Attributes:
-        source: The absolute path of the video, or the folder of its shard and its ID.
-        digest: The SHA-256 of the source.
-        options: Everything else that determines the motion files.
-        info: The number, size and rate of the frames.
-    """
-
-    source: str
-    digest: str
-    options: dict[str, Any]
-    info: VideoInfo
-
-
 class PartialVideo:
     """The hidden folder in which a video's files are collected. Several threads can write to it at once.
 
+    Only the process that holds the video's lock may change it.
+
     Args:
-        folder: Where the finished video belongs.
-        file_format: How its motion is stored.
+        folder: Where the finished files belong.
+        file_format: How the motion is stored.
         inputs: Identifies the source and the options. Files that were made from other inputs are not reused.
     """
 
     def __init__(self, folder: Path, file_format: FileFormat, inputs: object) -> None:
+        self.folder = folder
         self.file_format = file_format
-        self.root = part_folder(folder)
+        # The folder may be a link to another file system, to which files cannot be renamed.
+        self.root = part_folder(folder.resolve()) / file_format.output_name
         self.files = self.root / digest(inputs)[:16]
         # It grows by one byte per pair, so it is valid whenever the process is killed.
         self._counter = self.files.with_suffix(".pairs")
 
     @property
     def num_pairs(self) -> int:
-        """The number of pairs, from the start of the video, whose files are complete."""
-        return self._counter.stat().st_size if self.files.is_dir() and self._counter.exists() else 0
+        """The number of pairs, from the start of the video, that have been computed."""
+        try:
+            return self._counter.stat().st_size
+        except FileNotFoundError:
+            return 0
 
-    def create(self) -> None:
-        """Prepare for writing, and keep the pairs that an interrupted run has finished."""
-        if not self.num_pairs:
+    def create(self, is_partly_published: bool) -> None:
+        """Prepare for writing, and keep the pairs that an interrupted run has finished.
+
+        Args:
+            is_partly_published: Whether the motion in the video's folder is current, so that pairs may be there.
+        """
+        folders = [self.files, self.folder] if is_partly_published else [self.files]
+        existing = {name for folder in folders if folder.is_dir() for name in os.listdir(folder)}  # noqa: PTH208
+        num_frames = self.num_pairs + abs(self.file_format.frame_offset)
+        expected = self.file_format.file_names(self.file_format.output_name, num_frames)
+        if not self.num_pairs or not existing.issuperset(expected):
             self.remove()
-            self.files.mkdir(parents=True)
-            self._counter.touch()
+        self.files.mkdir(parents=True, exist_ok=True)
+        self._counter.touch()
+
         # Frames take little time to write again, and this run may not want them.
         for frame in self.files.glob("img_*"):
             frame.unlink()
@@ -161,7 +150,7 @@ class PartialVideo:
         """Write the (N, C, H, W) result of ``FileFormat.convert`` for N consecutive pairs."""
         with named_faults(self.files):
             if self.file_format.format == "npy":
-                array = self.files / self.file_format.array_name
+                array = self.files / self.file_format.output_name
                 array.touch()
                 with array.open("r+b") as file:
                     file.seek(_NPY_HEADER_BYTES + first_pair * values[0].nbytes)
@@ -176,77 +165,47 @@ class PartialVideo:
         with named_faults(self._counter), self._counter.open("ab") as file:
             file.write(bytes(num_pairs))
 
-    def finish(self, info: VideoInfo) -> None:
-        """Write the header of the array, whose length is known only at the end."""
-        if self.file_format.format != "npy":
-            return
-        num_pairs = info.num_frames - abs(self.file_format.frame_offset)
-        shape = (num_pairs, len(self.file_format.channels), info.height, info.width)
-        with (self.files / self.file_format.array_name).open("r+b") as file:
-            np.lib.format.write_array_header_1_0(file, {"descr": "<f4", "fortran_order": False, "shape": shape})
-            assert file.tell() == _NPY_HEADER_BYTES
+    def finish(self, output: str, info: VideoInfo) -> dict[str, int]:
+        """Complete the files of an output, and return their sizes in bytes by name."""
+        array = self.files / output
+        # An array gets its header last, because its length is known only at the end.
+        if array.exists():
+            num_pairs = info.num_frames - abs(self.file_format.frame_offset)
+            shape = (num_pairs, len(self.file_format.channels), info.height, info.width)
+            with array.open("r+b") as file:
+                np.lib.format.write_array_header_1_0(file, {"descr": "<f4", "fortran_order": False, "shape": shape})
+                assert file.tell() == _NPY_HEADER_BYTES
+
+        sizes = {}
+        for name in self.file_format.file_names(output, info.num_frames):
+            path = self.files / name
+            sizes[name] = (path if path.exists() else self.folder / name).stat().st_size
+        return sizes
+
+    def publish(self, records: Mapping[str, OutputRecord], obsolete: Collection[str]) -> None:
+        """Move the finished files into the video's folder.
+
+        Wherever this is interrupted, the folder's record lists all of our files, and they all match it.
+
+        Args:
+            records: The folder's new records.
+            obsolete: The names of files to delete first.
+        """
+        if not self.folder.exists():
+            write_records(self.files, records)
+            replace_file(self.files, self.folder.resolve())
+        else:
+            existing = os.listdir(self.folder)  # noqa: PTH208
+            for name in set(obsolete).intersection(existing):
+                (self.folder / name).unlink()
+            write_records(self.folder, records)
+            for path in sorted(self.files.glob("[!.]*")):
+                replace_file(path, self.folder / path.name)
+        self.remove()
 
     def remove(self) -> None:
-        """Delete the hidden folder, if there is one."""
+        """Delete the unfinished files. Those of other outputs stay."""
         if self.root.exists():
             shutil.rmtree(self.root)
-
-
-class OutputFolder:
-    """The finished videos below ``root``. A video's name is the path of its folder, such as ``class/video``."""
-
-    def __init__(self, root: Path) -> None:
-        self.root = root
-        self.state = root / ".flowdistill"
-        self._records = self.state / "videos"
-
-    def read_records(self) -> dict[str, VideoRecord]:
-        """Return the record of each video whose folder exists. A corrupt record counts as missing."""
-        records = {}
-        for path in self._records.rglob("*.json"):
-            name = path.relative_to(self._records).as_posix().removesuffix(".json")
-            if path.is_file() and (self.root / name).is_dir():
-                try:
-                    records[name] = VideoRecord.model_validate_json(path.read_bytes())
-                except ValidationError:
-                    continue
-        return records
-
-    def write_record(self, name: str, record: VideoRecord) -> None:
-        """Store the provenance of a video."""
-        write_json(self._records / f"{name}.json", record.model_dump(mode="json") | {"info": record.info._asdict()})
-
-    def file_names(self, name: str) -> set[str]:
-        """List the files in a video's folder, which need not exist."""
-        folder = self.root / name
-        return set(os.listdir(folder)).difference(_DESKTOP_FILES) if folder.is_dir() else set()  # noqa: PTH208
-
-    def obstacle(self, name: str) -> Path | None:
-        """Return something that replacing a video's folder would destroy, although it is not motion or a frame."""
-        folder = self.root / name
-        if folder.is_file() or (folder.parent.is_dir() and is_link(folder)):
-            return folder
-        return next((folder / file for file in sorted(self.file_names(name)) if not _OUTPUT_NAME.fullmatch(file)), None)
-
-    def is_linked(self, name: str) -> bool:
-        """Return whether a video's folder exists, and is outside the root once links are followed."""
-        folder = self.root / name
-        return folder.exists() and not folder.resolve().is_relative_to(self.root.resolve())
-
-    def publish(self, name: str, partial: PartialVideo, record: VideoRecord) -> None:
-        """Move a complete video into place. At no moment does a folder exist together with another one's record."""
-        folder = self.root / name
-        partial.finish(record.info)
-        if folder.exists():
-            replaced = partial.root / "replaced"
-            shutil.rmtree(replaced, ignore_errors=True)
-            replace_file(folder, replaced)
-        self.write_record(name, record)
-        replace_file(partial.files, folder)
-        partial.remove()
-
-    def add_frames(self, name: str, partial: PartialVideo, num_frames: int) -> None:
-        """Move RGB frames into the folder of a video whose motion is finished."""
-        for frame in map(partial.file_format.frame_name, range(num_frames)):
-            replace_file(partial.files / frame, self.root / name / frame)
-        partial.remove()
+        with suppress(OSError):
+            self.root.parent.rmdir()

@@ -2,28 +2,29 @@
 
 One thread per video decodes it and cuts it into chunks, and a shared pool of threads computes and writes them. A single
 long video therefore uses all cores. Only a fixed number of chunks exist at a time, whatever the length of the videos.
+
+Several processes can fill one folder. Each locks a video while it writes it, and leaves locked videos for the end.
 """
 
 import csv
-import json
 import logging
 import sys
 import threading
+import time
 from collections import Counter, defaultdict, deque
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from concurrent.futures import FIRST_COMPLETED, CancelledError, Future, ThreadPoolExecutor, wait
-from contextlib import ExitStack, contextmanager
+from contextlib import AbstractContextManager, contextmanager, suppress
 from dataclasses import asdict, dataclass, field
-from itertools import islice
 from pathlib import Path, PurePosixPath
-from typing import Any
 
 import cv2
 import numpy as np
 import torch
 
 from flowdistill.flow.estimators import open_estimator
-from flowdistill.flow.files import FileFormat, OutputFolder, PartialVideo, VideoRecord
+from flowdistill.flow.files import PartialVideo
+from flowdistill.flow.planning import ConflictError, Destination, Job, Planner, file_pattern, raise_conflicts
 from flowdistill.flow.sources import (
     FrameOptions,
     Source,
@@ -33,7 +34,7 @@ from flowdistill.flow.sources import (
     stored_videos,
 )
 from pipeline_lib.artifacts.atomic import atomic_path
-from pipeline_lib.artifacts.checksums import file_digest
+from pipeline_lib.artifacts.checksums import digest, file_digest
 from pipeline_lib.artifacts.locks import LockHeldError, artifact_lock
 from pipeline_lib.artifacts.progress import Progress
 from pipeline_lib.config.data import Motion
@@ -41,6 +42,7 @@ from pipeline_lib.utils.errors import UserError, counted, first_few
 from pipeline_lib.utils.platforms import allow_open_files, check_path_length
 from pipeline_lib.video.content import printable
 from pipeline_lib.video.decode import DecodingError
+from pipeline_lib.video.flow_folders import FRAMES, OutputRecord, VideoInfo, read_records, write_records
 
 logger = logging.getLogger(__name__)
 
@@ -49,24 +51,12 @@ _MAX_DECODER_THREADS = 8
 # On Windows, Ctrl-C cannot interrupt a wait without a timeout.
 _POLL_SECONDS = 0.5
 # The path of an unfinished file is this much longer than that of the video's folder.
-_FILE_NAME_CHARACTERS = 50
+_FILE_NAME_CHARACTERS = 65
 
-
-@dataclass(frozen=True)
-class Destination:
-    """Where and how motion is written.
-
-    Attributes:
-        root: The output folder.
-        file_format: The names and values of the files.
-        with_frames: Whether to write the RGB frames too.
-        overwrite: Whether to replace results that were made with other options or from another video.
-    """
-
-    root: Path
-    file_format: FileFormat
-    with_frames: bool = False
-    overwrite: bool = False
+STATE = ".flowdistill"
+"""The folder for locks and reports. It is hidden because MMAction2 takes everything else for a video or a class."""
+FAILED = Path(STATE, "failed.csv")
+ADJUSTED = Path(STATE, "adjusted.csv")
 
 
 @dataclass
@@ -75,15 +65,15 @@ class Summary:
 
     Attributes:
         num_written: The number of videos that it has finished.
-        num_up_to_date: The number of videos that were finished before.
+        num_up_to_date: The number of videos that an earlier run or another process has finished.
         problems: Why each of the other videos could not be used, by its origin.
-        report: The CSV file that lists ``problems``, if there are any.
+        adjustments: How a finished video differs from what was asked for, by its origin.
     """
 
     num_written: int = 0
     num_up_to_date: int = 0
     problems: dict[str, str] = field(default_factory=dict)
-    report: Path | None = None
+    adjustments: dict[str, str] = field(default_factory=dict)
 
 
 def write_motion(
@@ -113,14 +103,14 @@ def write_motion(
         UserError: If two videos have the same name, or the folder holds results that must not be replaced.
     """
     _check_distinct([(name, str(path)) for path, name in videos.items()])
-    options = {"method": kind.method, "parameters": kind.parameters} | asdict(frame_options)
+    options = {"method": kind.method, "parameters": kind.parameters}
     weights = kind.parsed_parameters.weights_file
 
-    with open_estimator(kind, destination.file_format, device, num_threads) as estimator, _locked(destination) as run:
-        run.set_options(options | ({"weights": file_digest(weights)} if weights else {}))
-        names = _folder_names(videos, run.records)
-        _check_inputs_are_kept(names, destination.root)
-        probes = probe_videos(list(videos), run.folder.state / "probes.jsonl", num_threads)
+    with open_estimator(kind, destination.file_format, device, num_threads) as estimator:
+        options |= {"weights": file_digest(weights)} if weights else {}
+        run = _Run(Planner(destination, options, asdict(frame_options)))
+        names = _folder_names(videos, destination.root)
+        probes = probe_videos(list(videos), destination.root / STATE / "probes.jsonl", num_threads)
         sources = {}
         for path, name in names.items():
             sources[name] = VideoFile(path, probes[path], frame_options.decoding(probes[path], keep_corrupt), estimator)
@@ -138,12 +128,11 @@ def export_shards(shards: Sequence[Path], kind: Motion, destination: Destination
     """
     # A shard stays open once it has been read.
     allow_open_files(2 * len(shards) + 1024)
-    videos = [video for shard in shards for video in stored_videos(shard, destination.with_frames).values()]
+    videos = stored_videos(shards, destination.with_frames)
     _check_distinct([(shard_video_name(video.id), video.origin) for video in videos])
 
-    with _locked(destination) as run:
-        run.set_options({"shards": kind.model_dump(mode="json")})
-        return run.write({shard_video_name(video.id): video for video in videos}, num_threads, num_threads)
+    run = _Run(Planner(destination, {"shards": kind.model_dump(mode="json")}, {}))
+    return run.write({shard_video_name(video.id): video for video in videos}, num_threads, num_threads)
 
 
 def _check_distinct(names_and_origins: Sequence[tuple[str, str]]) -> None:
@@ -159,18 +148,7 @@ def _check_distinct(names_and_origins: Sequence[tuple[str, str]]) -> None:
         )
 
 
-def _check_inputs_are_kept(names: Mapping[Path, str], root: Path) -> None:
-    """Raise ``UserError`` if a video's output folder, which is replaced as a whole, is a folder of input frames."""
-    outputs = {(root / name).resolve() for name in names.values()}
-    replaced = [printable(str(path)) for path in names if path.resolve() in outputs]
-    if replaced:
-        raise UserError(
-            f"The output would replace its own input: {first_few(replaced)}. Choose a different --output, and pass "
-            "--frames to get the frames next to the flow."
-        )
-
-
-def _folder_names(videos: Mapping[Path, str], records: Mapping[str, VideoRecord]) -> dict[Path, str]:
+def _folder_names(videos: Mapping[Path, str], root: Path) -> dict[Path, str]:
     """Remove the suffix from each video's name, unless another video or a folder of videos would get the same name."""
     stems = {}
     for path, name in videos.items():
@@ -181,9 +159,11 @@ def _folder_names(videos: Mapping[Path, str], records: Mapping[str, VideoRecord]
     names = {}
     for path, stem in stems.items():
         # A video keeps the name that it got in an earlier run, whichever videos have been added or removed since.
-        earlier = [name for name in (str(stem), videos[path]) if name in records]
-        own = [name for name in earlier if records[name].source == path.as_posix()]
-        names[path] = own[0] if own else str(stem) if counts[str(stem).casefold()] == 1 else videos[path]
+        name, other_name = str(stem), videos[path]
+        if counts[name.casefold()] > 1:
+            name, other_name = other_name, name
+        earlier_sources = [record.source for record in read_records(root / other_name).values()]
+        names[path] = other_name if path.as_posix() in earlier_sources else name
     _check_distinct([(name, str(path)) for path, name in names.items()])
 
     with_suffix = [printable(name) for path, name in names.items() if name == videos[path] != str(stems[path])]
@@ -192,219 +172,196 @@ def _folder_names(videos: Mapping[Path, str], records: Mapping[str, VideoRecord]
     return names
 
 
-@contextmanager
-def _locked(destination: Destination) -> Iterator["_Run"]:
-    """Lock the output folder, and read what it holds."""
-    folder = OutputFolder(destination.root)
-    with ExitStack() as stack:
-        try:
-            stack.enter_context(artifact_lock(folder.state / "videos", wait_seconds=0))
-        except LockHeldError as error:
-            raise UserError(
-                f"{folder.root} is being written by {error.holder}. Wait for it, or choose a different --output."
-            ) from None
-        yield _Run(folder, destination)
-
-
-@dataclass
-class _Job:
-    """A video that has to be written. With ``only_frames``, its motion is up to date."""
-
-    name: str
-    source: Source
-    partial: PartialVideo
-    only_frames: bool
-
-    @property
-    def num_pairs(self) -> int:
-        """The expected number of pairs."""
-        return max(self.source.num_frames - abs(self.partial.file_format.frame_offset), 0)
-
-
 class _Run:
-    """Decides which videos of a locked output folder have to be written, and writes them."""
+    """Writes the videos that are not up to date. Creating it checks the options against the output folder."""
 
-    def __init__(self, folder: OutputFolder, destination: Destination) -> None:
-        self.folder = folder
-        self.records = folder.read_records()
-        self._destination = destination
-        self._options: dict[str, Any] = {}
+    def __init__(self, planner: Planner) -> None:
+        self._planner = planner
+        self._destination = planner.destination
+        self._root = planner.destination.root
         self._summary = Summary()
-
-    def set_options(self, options: Mapping[str, Any]) -> None:
-        """Set what determines the motion, and refuse to mix it with different motion unless overwriting."""
-        # Compare the options as they will be read back, with lists in place of tuples.
-        self._options = json.loads(json.dumps({**options, **asdict(self._destination.file_format)}))
-        mismatch = self._describe_mismatch()
-        if mismatch and not self._destination.overwrite:
-            raise UserError(
-                f"{mismatch} Use the same options, choose a different --output, or pass --overwrite to replace them."
-            )
-
-    def _describe_mismatch(self) -> str:
-        names = sorted(name for name, record in self.records.items() if record.options != self._options)
-        if not names:
-            return ""
-        differences = first_few(_differences(self.records[names[0]].options, self._options))
-        return (
-            f"{self.folder.root} holds {counted(len(names), 'video')} with different options, such as {names[0]} "
-            f"({differences})."
-        )
+        if not self._destination.overwrite:
+            raise_conflicts(planner.other_options())
 
     def write(self, sources: Mapping[str, Source], num_cores: int, num_workers: int) -> Summary:
-        """Write the videos that are not up to date, by name, with ``num_workers`` threads that compute chunks."""
-        jobs = self._plan(sources)
-        if jobs:
-            self._write_jobs(jobs, num_cores, num_workers)
+        """Write videos by name, with ``num_workers`` threads that compute chunks."""
+        unfinished = self._find_unfinished(sources)
+        if unfinished:
+            self._write_videos(unfinished, num_cores, num_workers)
 
-        mismatch = self._describe_mismatch()
-        if mismatch:
-            logger.warning(f"warning: {mismatch} Delete their folders, or pass those videos with --overwrite too.")
-        self._write_report()
+        # Other videos are left behind by `--overwrite`, or come from a process that started at the same time.
+        conflicts = self._planner.other_options(search_all=self._destination.overwrite)
+        if conflicts:
+            logger.warning(
+                f"warning: {self._root} also holds {counted(len(conflicts), 'video')} with different options, such as "
+                f"{conflicts[0].example}. Delete those files, or pass their videos with --overwrite too."
+            )
+
+        origins = {source.origin for source in sources.values()}
+        with artifact_lock(self._root / STATE / "reports"):
+            _update_report(self._root / FAILED, "problem", origins, self._summary.problems)
+            _update_report(self._root / ADJUSTED, "adjustment", origins, self._summary.adjustments)
         return self._summary
 
-    def _plan(self, sources: Mapping[str, Source]) -> list[_Job]:
-        """List the videos to write. Raise ``UserError`` before any work if one of them would destroy something."""
-        file_format = self._destination.file_format
-        jobs = []
-        taken = []
+    def _lock(self, name: str) -> AbstractContextManager[None]:
+        """Lock a video against other processes, or raise ``LockHeldError``. The lock ends with its process."""
+        return artifact_lock(self._root / STATE / "locks" / digest(name.casefold())[:32], wait_seconds=0)
+
+    def _partial(self, name: str, source: Source) -> PartialVideo:
+        inputs = [source.digest, self._planner.motion_options]
+        return PartialVideo(self._root / name, self._destination.file_format, inputs)
+
+    def _num_pairs(self, source: Source) -> int:
+        """Return the expected number of pairs."""
+        return max(source.num_frames - abs(self._destination.file_format.frame_offset), 0)
+
+    def _find_unfinished(self, sources: Mapping[str, Source]) -> dict[str, Source]:
+        """Select the videos to write. Raise ``UserError`` before any work if one of them would destroy something."""
+        unfinished = {}
+        conflicts = []
         for name, source in sources.items():
-            record = self.records.get(name)
-            if source.problem and not self._is_current(record, source):
-                self._reject(name, source, source.problem)
-                continue
-
-            check_path_length(self.folder.root / name, reserve=_FILE_NAME_CHARACTERS)
-            files = self.folder.file_names(name)
-            partial = PartialVideo(self.folder.root / name, file_format, [source.digest, self._options])
-            has_motion = has_frames = False
-            if record and self._is_current(record, source):
-                has_motion = files.issuperset(file_format.motion_names(record.info.num_frames))
-                has_frames = files.issuperset(map(file_format.frame_name, range(record.info.num_frames)))
-                if record.source != source.origin:
-                    self._set_record(name, record.model_copy(update={"source": source.origin}))
-            elif files and (record is None or (record.source != source.origin and record.digest != source.digest)):
-                taken.append(f"{name} (from {record.source if record else 'another program'})")
-
-            if has_motion and (has_frames or not self._destination.with_frames):
-                self._summary.num_up_to_date += 1
-                partial.remove()
-            elif source.problem:
-                self._reject(name, source, source.problem)
+            try:
+                job = self._plan_unlocked(name, source)
+            except DecodingError as error:
+                self._reject(name, source, str(error))
+            except ConflictError as error:
+                conflicts.append(error)
             else:
-                jobs.append(_Job(name, source, partial, only_frames=has_motion))
+                if job is None or job.outputs or job.moved_records() or self._partial(name, source).root.exists():
+                    check_path_length(self._root / name, reserve=_FILE_NAME_CHARACTERS)
+                    unfinished[name] = source
+                else:
+                    self._accept(job)
+        raise_conflicts(conflicts)
+        return unfinished
 
-        self._check_replaceable(jobs, taken)
-        return jobs
+    def _plan_unlocked(self, name: str, source: Source) -> Job | None:
+        """Plan a video without locking it. Return None if that has to wait until another process has written it."""
+        if source.problem:
+            return self._planner.plan(name, source)
+        # The files of a process that is just moving them into place can look like a conflict.
+        with suppress(ConflictError, DecodingError):
+            return self._planner.plan(name, source)
+        with suppress(LockHeldError), self._lock(name):
+            return self._planner.plan(name, source)
+        return None
 
-    def _check_replaceable(self, jobs: Sequence[_Job], taken: Sequence[str]) -> None:
-        """Raise ``UserError`` if a job would destroy something. ``taken`` describes the folders of other videos."""
-        obstacles = [path for job in jobs if not job.only_frames and (path := self.folder.obstacle(job.name))]
-        if obstacles:
-            raise UserError(
-                f"Writing the videos would delete files that are not motion or frames: {first_few(obstacles)}. Move "
-                "them, or choose a different --output."
-            )
-        linked = [job.name for job in jobs if self.folder.is_linked(job.name)]
-        if linked:
-            raise UserError(
-                f"These videos would be replaced, but a link leads from {self.folder.root} to their folders: "
-                f"{first_few(linked)}. Remove the link, or choose a different --output."
-            )
-        if taken and not self._destination.overwrite:
-            raise UserError(
-                f"{self.folder.root} already holds different videos with these names: {first_few(taken)}. Choose a "
-                "different --output, or pass --overwrite to replace them."
-            )
-        if not self._destination.with_frames and not self._destination.overwrite:
-            first_frame = self._destination.file_format.frame_name(0)
-            with_frames = [job.name for job in jobs if (self.folder.root / job.name / first_frame).exists()]
-            if with_frames:
-                raise UserError(
-                    f"These videos have to be written again, which would delete their frames: "
-                    f"{first_few(with_frames)}. Pass --frames to write those again too, or --overwrite to delete them."
-                )
+    def _accept(self, job: Job) -> None:
+        if job.outputs:
+            self._summary.num_written += 1
+        else:
+            self._summary.num_up_to_date += 1
 
-    def _is_current(self, record: VideoRecord | None, source: Source) -> bool:
-        return record is not None and record.digest == source.digest and record.options == self._options
-
-    def _set_record(self, name: str, record: VideoRecord) -> None:
-        self.folder.write_record(name, record)
-        self.records[name] = record
+        notes = job.source.adjustments
+        if self._destination.with_frames and (job.num_foreign_frames or not job.footage):
+            notes.append("--frames writes nothing, because its folder already has frames, which stay as they are")
+        if notes:
+            self._summary.adjustments[job.source.origin] = "; ".join(notes)
+            logger.warning(f"warning: {job.source.origin}: {'; '.join(notes)}")
 
     def _reject(self, name: str, source: Source, problem: str) -> None:
-        if name in self.records:
-            problem += f"; {self.folder.root / name} still holds an earlier result"
+        if self._destination.file_format.output_name in read_records(self._root / name):
+            problem += f"; {self._root / name} still holds an earlier result"
         self._summary.problems[source.origin] = problem
         logger.warning(f"warning: skipping {source.origin}: {problem}")
 
-    def _write_jobs(self, jobs: Sequence[_Job], num_cores: int, num_workers: int) -> None:
-        num_readers = min(num_cores, len(jobs))
+    def _write_videos(self, sources: Mapping[str, Source], num_cores: int, num_workers: int) -> None:
+        """Write videos in parallel. Wait for those that other processes hold, and take over if such a process dies."""
+        num_readers = min(num_cores, len(sources))
         decoder_threads = min(num_cores // num_readers, _MAX_DECODER_THREADS)
-        resumed = sum(min(job.partial.num_pairs, job.num_pairs) for job in jobs if not job.only_frames)
-        pending = iter(jobs)
-        running: dict[Future[VideoRecord], _Job] = {}
+        pending = deque(sources)
+        locked: dict[str, str] = {}
+        announced: set[str] = set()
+        running: dict[Future[Job], str] = {}
 
         with (
             _single_threaded_libraries(),
-            Progress("writing", sum(job.num_pairs for job in jobs), "pairs", resumed) as progress,
+            Progress("writing", sum(map(self._num_pairs, sources.values())), "pairs") as progress,
             ThreadPoolExecutor(num_readers) as readers,
             _ChunkPool(num_workers, progress) as pool,
         ):
-            while True:
-                for job in islice(pending, num_readers - len(running)):
-                    running[readers.submit(self._write_job, job, pool, decoder_threads)] = job
-                if not running:
-                    return
-                for future in wait(running, _POLL_SECONDS, FIRST_COMPLETED).done:
-                    job = running.pop(future)
-                    try:
-                        self.records[job.name] = future.result()
-                        self._summary.num_written += 1
-                    except DecodingError as error:
-                        self._reject(job.name, job.source, str(error))
+            while pending or running or locked:
+                if not pending and not running:
+                    for holder in sorted(set(locked.values()) - announced):
+                        logger.info(f"waiting for {holder}, which is writing some of the videos")
+                        announced.add(holder)
+                    time.sleep(_POLL_SECONDS)
+                    pending.extend(locked)
+                    locked.clear()
 
-    def _write_job(self, job: _Job, pool: "_ChunkPool", decoder_threads: int) -> VideoRecord:
-        """Write one video and move it into place."""
-        job.partial.create()
-        sink = _VideoSink(job, pool, self._destination.with_frames, decoder_threads)
+                while pending and len(running) < num_readers:
+                    name = pending.popleft()
+                    running[readers.submit(self._write_video, name, sources[name], pool, decoder_threads)] = name
+
+                for future in wait(running, _POLL_SECONDS, FIRST_COMPLETED).done:
+                    name = running.pop(future)
+                    try:
+                        self._accept(future.result())
+                    except LockHeldError as error:
+                        locked[name] = error.holder
+                    except (DecodingError, ConflictError) as error:
+                        self._reject(name, sources[name], str(error))
+
+    def _write_video(self, name: str, source: Source, pool: "_ChunkPool", decoder_threads: int) -> Job:
+        """Lock a video, write what its folder still lacks, and return what that was."""
+        partial = self._partial(name, source)
+        with self._lock(name):
+            job = self._planner.plan(name, source)
+            records = {output: record for output, record in job.records.items() if output not in job.obsolete}
+            records |= job.moved_records()
+            if not job.outputs:
+                if records != job.records:
+                    write_records(partial.folder, records)
+                partial.remove()
+                pool.advance(self._num_pairs(source))
+                return job
+
+            info = self._compute(job, partial, pool, decoder_threads)
+            for output, options in job.outputs.items():
+                files = partial.finish(output, info)
+                records[output] = OutputRecord(
+                    source=source.origin,
+                    digest=source.digest,
+                    footage=job.footage,
+                    options=options,
+                    info=info,
+                    files=files,
+                )
+            partial.publish(records, [file for output in job.obsolete for file in job.records[output].files])
+
+        for output in set(job.obsolete).difference(job.outputs):
+            logger.warning(f"warning: deleted {file_pattern(name, output)}, which does not match the new motion")
+        return job
+
+    def _compute(self, job: Job, partial: PartialVideo, pool: "_ChunkPool", decoder_threads: int) -> VideoInfo:
+        """Write the missing files of a video into its hidden folder."""
+        motion = partial.file_format.output_name
+        partial.create(is_partly_published=motion in job.records and motion not in job.obsolete)
         try:
-            with sink:
+            with _VideoSink(partial, job.outputs, self._num_pairs(job.source), pool, decoder_threads) as sink:
                 info = job.source.write(sink)
+            job.check_length(info.num_frames)
         except DecodingError:
             # The cause may be a stalled disk, so finished pairs are kept for the next run.
-            if not job.partial.num_pairs:
-                job.partial.remove()
+            if not partial.num_pairs:
+                partial.remove()
             raise
-
-        record = VideoRecord(source=job.source.origin, digest=job.source.digest, options=self._options, info=info)
-        if job.only_frames:
-            self.folder.add_frames(job.name, job.partial, info.num_frames)
-        else:
-            self.folder.publish(job.name, job.partial, record)
-        return record
-
-    def _write_report(self) -> None:
-        # It is hidden because MMAction2 takes everything else in the folder for a video or a class.
-        report = self.folder.state / "failed.csv"
-        if not self._summary.problems:
-            report.unlink(missing_ok=True)
-            return
-        with atomic_path(report) as temporary, temporary.open("w", encoding="utf-8", newline="") as file:
-            rows = [(origin, printable(problem)) for origin, problem in sorted(self._summary.problems.items())]
-            csv.writer(file).writerows([("video", "problem"), *rows])
-        self._summary.report = report
+        return info
 
 
-def _differences(old: Mapping[str, Any], new: Mapping[str, Any]) -> Iterator[str]:
-    """Describe each option that differs, including those in nested mappings."""
-    for key in dict.fromkeys([*new, *old]):
-        if isinstance(old.get(key), dict) and isinstance(new.get(key), dict):
-            # Different methods have different parameters, which would only be noise.
-            if old.get("method") == new.get("method"):
-                yield from _differences(old[key], new[key])
-        elif old.get(key) != new.get(key):
-            yield f"{key} was {json.dumps(old.get(key))} and is now {json.dumps(new.get(key))}"
+def _update_report(path: Path, column: str, origins: Collection[str], rows: Mapping[str, str]) -> None:
+    """Replace the rows of a run's videos in a CSV file, and keep those that other runs have written."""
+    merged = {}
+    if path.is_file():
+        with path.open(encoding="utf-8", errors="replace", newline="") as file:
+            merged = {row[0]: row[-1] for row in list(csv.reader(file))[1:] if row and row[0] not in origins}
+    merged |= {origin: printable(text) for origin, text in rows.items()}
+
+    if not merged:
+        path.unlink(missing_ok=True)
+        return
+    with atomic_path(path) as temporary, temporary.open("w", encoding="utf-8", newline="") as file:
+        csv.writer(file).writerows([("video", column), *sorted(merged.items())])
 
 
 @contextmanager
@@ -461,18 +418,22 @@ class _ChunkPool:
 class _VideoSink:
     """The ``Sink`` of one video, which records its finished pairs in order. Leaving the context waits for them."""
 
-    def __init__(self, job: _Job, pool: _ChunkPool, wants_frames: bool, num_threads: int) -> None:
-        self.file_format = job.partial.file_format
-        self.wants_frames = wants_frames
-        self.first_pair = sys.maxsize if job.only_frames else job.partial.num_pairs
+    def __init__(
+        self, partial: PartialVideo, outputs: Collection[str], num_pairs: int, pool: _ChunkPool, num_threads: int
+    ) -> None:
+        wants_motion = partial.file_format.output_name in outputs
+        self.file_format = partial.file_format
+        self.wants_frames = FRAMES in outputs
+        self.first_pair = partial.num_pairs if wants_motion else sys.maxsize
         self.num_threads = num_threads
-        self.add_frame = job.partial.write_frame
+        self.add_frame = partial.write_frame
         self.check_running = pool.check_running
-        self._partial = job.partial
+        self._partial = partial
         self._pool = pool
         self._next_pair = self.first_pair
         self._chunks: deque[tuple[Future[None], int]] = deque()
-        self._pairs_to_show = job.num_pairs if job.only_frames else max(job.num_pairs - self.first_pair, 0)
+        self._pairs_to_show = num_pairs
+        self._show(partial.num_pairs)
 
     def add_motion(self, compute: Callable[[], np.ndarray], num_pairs: int) -> None:
         """Have the pool compute and write the next pairs."""

@@ -10,7 +10,7 @@ from pathlib import Path
 from pipeline_lib.artifacts.checksums import digest, file_digest
 from pipeline_lib.datasets.matching import FileIndex
 from pipeline_lib.utils.errors import first_few
-from pipeline_lib.video.content import image_files, read_frame_folder
+from pipeline_lib.video.content import frame_files, read_frame_folder
 from pipeline_lib.video.probe import Probe, probe_file
 
 logger = logging.getLogger(__name__)
@@ -28,7 +28,7 @@ def find_frame_folders(root: Path, output: Path) -> list[Path]:
         folders = [folder for folder in folders if not folder.resolve().is_relative_to(output.resolve())]
     # In the layout of TSN, the subfolders u and v hold a video's flow.
     folders = [folder for folder in folders if folder == root or folder.name not in ("u", "v")]
-    folders = [folder for folder in folders if image_files(folder)]
+    folders = [folder for folder in folders if frame_files(folder)]
 
     parents = {parent for folder in folders for parent in folder.parents}
     outer = [str(folder) for folder in folders if folder in parents]
@@ -42,7 +42,5 @@ def probe_input(path: Path, decode: bool) -> Probe:
     probe = probe_file(path, decode, describe_content=False)
     if not path.is_dir():
         return probe
-    if probe.problem.startswith("unnumbered images"):
-        return replace(probe, problem=f"{probe.problem}; name the frames like img_00001.jpg, frame_1.png or 0001.jpg")
     content = digest([file_digest(frame) for frame in read_frame_folder(path).frames])
     return replace(probe, content_digest=content, sampled_digest=probe.content_digest)

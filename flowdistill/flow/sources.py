@@ -1,7 +1,7 @@
 """Read the videos whose motion is written: video files, whose motion is computed, and the workflow's motion shards."""
 
 import logging
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path, PurePosixPath
@@ -13,17 +13,19 @@ import simplejpeg
 import torch
 
 from flowdistill.flow.estimators import Estimator
-from flowdistill.flow.files import FileFormat, VideoInfo
+from flowdistill.flow.files import FileFormat
 from flowdistill.flow.frame_folders import probe_input
 from pipeline_lib import __version__
 from pipeline_lib.artifacts.checksums import CorruptFileError
 from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.artifacts.provenance import read_record
+from pipeline_lib.artifacts.tables import read_table
 from pipeline_lib.config.data import FrameFormat
 from pipeline_lib.motion.quantize import Quantization, decode_image
 from pipeline_lib.utils.errors import UserError, counted
 from pipeline_lib.video.content import digest_as, printable
 from pipeline_lib.video.decode import DecodingError, DecodingOptions, decode_video
+from pipeline_lib.video.flow_folders import VideoInfo, is_same_rate, recorded_fps
 from pipeline_lib.video.probe import Probe
 from pipeline_lib.video.probe_pool import ProbeCache, probe_files
 from pipeline_lib.video.shards import Shard, ShardVideo
@@ -75,8 +77,20 @@ class Source(Protocol):
         """The SHA-256 of its content."""
 
     @property
+    def footage(self) -> str:
+        """Identifies the video that it shows, whichever motion is taken from it."""
+
+    @property
     def problem(self) -> str:
         """Why it cannot be used, or an empty string."""
+
+    @property
+    def adjustments(self) -> list[str]:
+        """How its frames differ from those that the options ask for, or that denseflow would read."""
+
+    @property
+    def fps(self) -> float:
+        """The rate of the frames that are written, or 0 if it is unknown."""
 
     @property
     def num_frames(self) -> int:
@@ -93,7 +107,7 @@ class FrameOptions:
     Attributes:
         short_side: Larger frames are downscaled to this short side, in pixels.
         size: The exact width and height to resize to instead.
-        fps: The highest frame rate.
+        fps: The frame rate, which is reached by dropping or repeating frames.
         normalize_contrast: Whether to stretch the gray levels to the full range.
     """
 
@@ -103,12 +117,18 @@ class FrameOptions:
     normalize_contrast: bool = False
 
     def decoding(self, probe: Probe, keep_corrupt: bool) -> DecodingOptions:
-        """Return the options with which the frames stage would decode a video."""
+        """Return the options that decode a video at exactly this rate and, like denseflow, at its stored size."""
         frame_format = FrameFormat(
             short_side=self.short_side or _ORIGINAL_SIZE, fps=self.fps, normalize_contrast=self.normalize_contrast
         )
         return DecodingOptions.of(
-            probe.to_json(), frame_format, size=self.size, keep_corrupt=keep_corrupt, total_seconds=_DECODING_SECONDS
+            probe.to_json(),
+            frame_format,
+            size=self.size,
+            repeat_frames=True,
+            square_pixels=False,
+            keep_corrupt=keep_corrupt,
+            total_seconds=_DECODING_SECONDS,
         )
 
 
@@ -148,6 +168,11 @@ class VideoFile:
         return self.probe.content_digest
 
     @property
+    def footage(self) -> str:
+        """The same as ``digest``."""
+        return self.digest
+
+    @property
     def problem(self) -> str:
         """Why the video cannot be used, or an empty string."""
         if not self.probe.problem or not self.probe.usable:
@@ -158,15 +183,48 @@ class VideoFile:
         return f"{self.probe.problem} (--on-decode-error keep uses the frames that decode)"
 
     @property
+    def adjustments(self) -> list[str]:
+        """How the frames differ from those that the options ask for, or that denseflow would read."""
+        probe = self.probe
+        fps = self.options.fps
+        notes = []
+        if probe.problem:
+            notes.append(f"only the frames that decode are used ({probe.problem})")
+
+        slowest = probe.min_fps or probe.fps
+        if probe.min_fps:
+            notes.append(f"its frame rate or size varies, and it sustains {probe.min_fps:.4g} fps")
+        if fps and slowest and round((probe.seconds or 0) * (fps - slowest)) > 0:
+            notes.append(f"frames are repeated to reach {fps:g} fps from {slowest:.4g}, so some pairs have no motion")
+        if fps and probe.stated_fps:
+            notes.append(f"its header states {probe.stated_fps:.4g} fps, but its timestamps give {probe.fps:.4g}")
+        if fps and probe.start_offset:
+            notes.append(f"its first frame is at {probe.start_offset:g} s, because the sound starts earlier")
+
+        if probe.stream:
+            notes.append(f"it has several video streams, of which number {probe.stream + 1} is used, as in a player")
+        if probe.interlaced:
+            notes.append("it is deinterlaced")
+        if probe.hdr_transfer:
+            notes.append("it is tone-mapped from HDR")
+        if probe.unused_bits:
+            notes.append(f"its {16 - probe.unused_bits}-bit values are scaled to the full range")
+        return notes
+
+    @property
+    def fps(self) -> float:
+        """The rate after resampling. That of a folder of frames is known only if this command has written it."""
+        return recorded_fps(self.path) if self.path.is_dir() else self.options.output_fps or 0.0
+
+    @property
     def num_frames(self) -> int:
         """The expected number of frames after resampling."""
-        fraction = (self.options.output_fps or 1) / (self.options.source_fps or self.options.output_fps or 1)
-        return round((self.probe.num_frames or 0) * fraction)
+        if self.options.fps and self.probe.seconds:
+            return round(self.probe.seconds * self.options.fps)
+        return self.probe.num_frames or 0
 
     def write(self, sink: Sink) -> VideoInfo:
         """Decode the video, and send it to a sink in chunks that overlap by the frame offset."""
-        if self.probe.problem:
-            logger.warning(f"warning: {self.path}: {self.probe.problem}. Using the frames that decode.")
         reach = abs(sink.file_format.frame_offset)
         frames: list[np.ndarray] = []
         num_frames = 0
@@ -194,8 +252,7 @@ class VideoFile:
             raise DecodingError(f"too short: {counted(num_frames, 'frame')}, but a pair needs {reach + 1}")
         if not self.path.exists() or digest_as(self.probe.sampled_digest, self.path) != self.probe.sampled_digest:
             raise DecodingError("changed: the file was written while it was read; run the same command again")
-        fps = 0.0 if self.path.is_dir() else self.options.output_fps or raw.fps
-        return VideoInfo(num_frames, raw.height, raw.width, fps)
+        return VideoInfo(num_frames, raw.height, raw.width, self.fps)
 
     def _compute(self, frames: np.ndarray) -> np.ndarray:
         try:
@@ -217,18 +274,15 @@ def motion_settings(shard: Path) -> dict[str, Any]:
     return motion
 
 
-def frames_of(motion: Shard) -> Shard:
-    """Find the frame shard from which a motion shard was computed."""
+def _frames_of(motion: Shard) -> Shard | None:
+    """Find the frame shard from which a motion shard was computed, if it is still in the same output folder."""
     layout = Layout.above(motion.path)
     if layout is not None:
         for key, content in motion.record["inputs"].items():
             path = layout.root / key
             if path.suffix == ".h5" and path.is_file() and Shard(path).record.get("content") == content:
                 return Shard(path)
-    raise UserError(
-        f"The frames from which {motion.path} was computed are no longer in its output folder. Run the workflow to "
-        "extract them again, or remove --frames."
-    )
+    return None
 
 
 def shard_video_name(video_id: str) -> str:
@@ -239,12 +293,13 @@ def shard_video_name(video_id: str) -> str:
 
 @dataclass(frozen=True)
 class StoredVideo:
-    """A video in a motion shard, and optionally in its frame shard. If ``video`` is None, the stage rejected it."""
+    """A video in a motion shard and its frame shard. If ``video`` is None, ``problem`` says why it has no motion."""
 
     id: str
-    video: ShardVideo | None
     motion: Shard
-    frames: Shard | None
+    video: ShardVideo | None = None
+    frames: Shard | None = None
+    problem: str = ""
 
     @property
     def origin(self) -> str:
@@ -257,9 +312,22 @@ class StoredVideo:
         return self.video.sha256 if self.video else ""
 
     @property
-    def problem(self) -> str:
-        """Why the workflow rejected the video, or an empty string."""
-        return "" if self.video else self.motion.rejected[self.id]
+    def footage(self) -> str:
+        """The ID and the shape, which all motions of the same frames share."""
+        return f"{self.id} {self.num_frames}×{self.video.height}×{self.video.width}" if self.video else self.id
+
+    @property
+    def adjustments(self) -> list[str]:
+        """How the stored video differs from its frame format."""
+        format_fps = self.frames.frame_format.get("fps") if self.frames else None
+        if not format_fps or is_same_rate(self.fps, format_fps):
+            return []
+        return [f"it has {self.fps:.4g} fps, but its motion is scaled to the {format_fps:g} fps of its frame format"]
+
+    @property
+    def fps(self) -> float:
+        """The rate of the stored frames."""
+        return self.video.fps if self.video else 0.0
 
     @property
     def num_frames(self) -> int:
@@ -305,9 +373,55 @@ def _requantize(
     return file_format.convert(torch.from_numpy(motion)).numpy()
 
 
-def stored_videos(path: Path, with_frames: bool) -> Mapping[str, StoredVideo]:
-    """List the videos of a motion shard by their ID, including the rejected ones."""
-    motion = Shard(path)
-    frames = frames_of(motion) if with_frames else None
-    videos = {video.id: StoredVideo(video.id, video, motion, frames) for video in motion.videos}
-    return videos | {video_id: StoredVideo(video_id, None, motion, None) for video_id in motion.rejected}
+def stored_videos(paths: Sequence[Path], with_frames: bool) -> list[StoredVideo]:
+    """List the videos of motion shards, and those of their dataset that have no motion in them.
+
+    Raises:
+        UserError: If ``with_frames`` is set, but the frames are gone.
+    """
+    videos: list[StoredVideo] = []
+    for folder in dict.fromkeys(path.parent for path in paths):
+        shards = [Shard(path) for path in paths if path.parent == folder]
+        stored = {video.id: video for shard in shards for video in _videos_of_shard(shard, with_frames)}
+        videos += stored.values()
+        videos += [video for video in _videos_of_manifest(shards) if video.id not in stored]
+    return videos
+
+
+def _videos_of_shard(motion: Shard, with_frames: bool) -> Iterator[StoredVideo]:
+    frames = _frames_of(motion)
+    if with_frames and frames is None:
+        raise UserError(
+            f"The frames from which {motion.path} was computed are no longer in its output folder. Run the workflow "
+            "to extract them again, or remove --frames."
+        )
+    for video in motion.videos:
+        yield StoredVideo(video.id, motion, video, frames)
+    for video_id, reason in ({**frames.rejected, **motion.rejected} if frames else motion.rejected).items():
+        yield StoredVideo(video_id, motion, problem=reason)
+
+
+def _videos_of_manifest(shards: Sequence[Shard]) -> Iterator[StoredVideo]:
+    """Yield the videos that should be in some shards of one folder, each with the likely reason why it is not."""
+    folder = shards[0].path.parent
+    layout = Layout.above(shards[0].path)
+    manifest = layout and layout.manifest(folder.parent.parent.name)
+    is_training_only = motion_settings(shards[0].path).get("training_videos_only")
+    if manifest is None or not manifest.is_file():
+        hint = " They hold only training videos." if is_training_only else ""
+        logger.warning(f"warning: {folder} has no manifest, so videos that its shards lack cannot be listed.{hint}")
+        return
+
+    passed = {shard.path.stem for shard in shards}
+    is_whole_folder = passed.issuperset(path.stem for path in folder.glob("[!.]*.h5"))
+    for row in read_table(manifest).to_pylist():
+        if row["shard"] not in passed and not is_whole_folder:
+            continue
+        is_trained_on = any(value == "train" for column, value in row.items() if column.startswith("subset_"))
+        if row["reason"]:
+            problem = row["reason"]
+        elif is_training_only and not is_trained_on:
+            problem = "not computed: it is not a training video, and the motion has `training_videos_only`"
+        else:
+            problem = f"not computed: the shard {row['shard']}.h5 is missing or out of date; run the workflow again"
+        yield StoredVideo(row["id"], shards[0], problem=problem)

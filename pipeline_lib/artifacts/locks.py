@@ -10,6 +10,7 @@ import tempfile
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
+from functools import cache
 from pathlib import Path
 from typing import IO
 
@@ -57,11 +58,16 @@ def _open_lock(path: Path) -> tuple[IO[str], bool]:
     fallback = "and neither does the temporary folder"
     with _if_locks_are_supported():
         may_proceed = try_lock(file)
-        fallback = f"so {local_path} only protects this machine"
-    logger.warning(
+        fallback = f"so a file in {local_path.parent} only protects this machine"
+    _warn_once(
         f"{path.parent}: this file system has no locks, {fallback}. Do not run the same job twice at the same time."
     )
     return file, may_proceed
+
+
+@cache
+def _warn_once(message: str) -> None:
+    logger.warning(message)
 
 
 @contextmanager

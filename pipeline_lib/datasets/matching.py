@@ -117,6 +117,11 @@ def files_below(root: str) -> list[str]:
     return [path for path, _ in _walk(as_path(root).as_posix(), folders=False, any_suffix=True)]
 
 
+def folders_below(root: str) -> Iterator[str]:
+    """Yield the folders below ``root`` that are not hidden, without listing the frames in them."""
+    return (path for path, _ in _walk(as_path(root).as_posix(), folders=True, skip_frames=True))
+
+
 def unknown_files(root: str) -> list[str]:
     """List the files below ``root`` that may be videos of an unknown suffix, outside of output folders."""
     names = [file.removeprefix(_prefix(as_path(root).as_posix())) for file in files_below(root)]

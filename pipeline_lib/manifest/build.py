@@ -61,6 +61,7 @@ from pipeline_lib.manifest.findings import (
 )
 from pipeline_lib.manifest.label_mismatches import check_labels, cross_check, filter_id_findings
 from pipeline_lib.manifest.steps import (
+    check_recorded_rates,
     clean_listing,
     filter_findings,
     group_and_split,
@@ -244,6 +245,7 @@ def build_manifest(spec: ManifestSpec, output: Path, num_workers: int) -> dict[s
         videos = match_files(videos, index, dataset)
         # This comes before probing, which takes hours for a large dataset.
         label_findings = check_labels(name, videos, listing.classes)
+        check_recorded_rates(name, videos, dataset)
 
         cache_file = output / ".probes.jsonl"
         if dataset.filter.prefer_usable and not listing.drawn:

@@ -42,6 +42,7 @@ from pipeline_lib.manifest.summarize import (
 from pipeline_lib.utils.errors import UserError, counted, first_few
 from pipeline_lib.video.content import printable
 from pipeline_lib.video.ffmpeg import SOURCE_KEYS
+from pipeline_lib.video.flow_folders import FRAMES, flow_digest, is_same_rate, list_outputs, recorded_fps
 from pipeline_lib.video.probe import Probe
 from pipeline_lib.video.probe_pool import ProbeCache, probe_files
 
@@ -76,9 +77,11 @@ def _reason(video: ListedVideo, probe: Probe, dataset: DatasetConfig) -> str:
         return f"missing: no file called {printable(video.names[0])} in the video folders"
     if probe.problem and not (probe.usable and dataset.on_decode_error == "keep"):
         return probe.problem
-    if probe.num_frames is not None and video.num_frames not in (None, probe.num_frames, probe.num_flows):
-        flows = f" and {probe.num_flows} flow images" if probe.num_flows else ""
-        return f"counts disagree: {video.num_frames} in the list, {probe.num_frames} frames{flows} in the folder"
+    # MMAction2's lists for flow count the pairs of frames.
+    if probe.num_frames is not None and video.num_frames not in (None, probe.num_frames, probe.num_frames - 1):
+        num_pairs = [len(files) // 2 for name, files in list_outputs(Path(video.path)).items() if name != FRAMES]
+        if video.num_frames not in num_pairs:
+            return f"counts disagree: {video.num_frames} in the list, {probe.num_frames} frames in the folder"
     if probe.num_frames is not None and probe.num_frames < dataset.min_frames:
         return f"too short: {counted(probe.num_frames, 'frame')}, {dataset.min_frames} are needed"
     is_segment = video.trim and not dataset.format_entry.often_pretrimmed
@@ -171,6 +174,20 @@ def match_files(videos: Sequence[ListedVideo], index: FileIndex, dataset: Datase
         reason = "" if stored_path == path else "unusable name: it is not UTF-8; rename it"
         matched.append(video._replace(path=stored_path, reason=video.reason or reason))
     return matched
+
+
+def check_recorded_rates(name: str, videos: Iterable[ListedVideo], dataset: DatasetConfig) -> None:
+    """Raise ``UserError`` if folders of frames record another frame rate than the dataset's ``fps``."""
+    if not dataset.format_entry.folders_of_frames or not dataset.fps:
+        return
+    rates = {video.path: recorded_fps(Path(video.path)) for video in videos if video.path and not video.reason}
+    wrong = [f"{path} ({rate:.4g} fps)" for path, rate in rates.items() if not is_same_rate(rate, dataset.fps)]
+    if wrong:
+        raise UserError(
+            f"datasets.{name}.fps is {dataset.fps:g}, but these folders were written at another rate: "
+            f"{first_few(wrong)}. Set it to their rate. If their rates differ, remove it, or write all folders again "
+            f"with `--fps {dataset.fps:g} --frames --overwrite`."
+        )
 
 
 def unmatched_findings(listing: Listing, videos: Sequence[ListedVideo], index: FileIndex) -> list[Finding]:
@@ -290,6 +307,9 @@ def shard_entry(video: ListedVideo, probe: Probe, dataset: DatasetConfig) -> dic
     images_per_second = dataset.fps or dataset.format_entry.fps
     if images_per_second:
         entry["images_per_second"] = images_per_second
+    flow = flow_digest(Path(video.path)) if dataset.format_entry.folders_of_frames else ""
+    if flow:
+        entry["flow_digest"] = flow
     if video.region:
         entry["region"] = [video.region.name, *video.region.box]
     if "train" not in video.subsets:

@@ -10,12 +10,14 @@ import logging
 import time
 from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from itertools import repeat
 from pathlib import Path
 from typing import Any, NoReturn, cast
 
 import cv2
 import numpy as np
+import simplejpeg
 import torch
 
 from pipeline_lib.artifacts.progress import Progress
@@ -28,12 +30,15 @@ from pipeline_lib.motion.base import shard_parameters
 from pipeline_lib.motion.quantize import Quantization, encode_image, stack_channels
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.video.content import (
+    JPEG_START,
     eval_only,
+    flow_images_digest,
     frames_digest,
     read_frame_folder,
     read_shard_list,
     videos_digest,
 )
+from pipeline_lib.video.flow_folders import check_recorded_flow, flow_images
 from pipeline_lib.video.shards import Shard, ShardPart, ShardVideo
 
 logger = logging.getLogger(__name__)
@@ -61,30 +66,33 @@ def _flow_files(entry: Mapping[str, Any], num_expected: int, frame_offset: int) 
     folder = read_frame_folder(path)
     if folder.problem:
         raise _UnusableError(folder.problem)
-    if not folder.flow_x:
+    try:
+        files = flow_images(path, frame_offset, folder.first_number)
+    except ValueError as error:
+        raise _UnusableError(str(error)) from None
+    if len(files) != num_expected:
         raise _UnusableError(
-            "missing flow: the folder holds no flow_x_ and flow_y_ images (nor x_ and y_, nor u and v)"
+            f"counts disagree: {len(files)} flow images, but the frames, `count` and `frame_offset` mean {num_expected}"
         )
-    if folder.frame_offset not in (None, frame_offset):
-        raise _UnusableError(
-            f"offsets disagree: {folder.flow_x[0].name} needs `frame_offset: {folder.frame_offset}`, not {frame_offset}"
-        )
-    if len(folder.flow_x) != num_expected:
-        raise _UnusableError(
-            f"counts disagree: {len(folder.flow_x)} flow images, but the frames, `count` and `frame_offset` mean "
-            f"{num_expected}"
-        )
-    return list(zip(folder.flow_x, folder.flow_y, strict=True))
+    return files
+
+
+def _read_plane(file: Path) -> np.ndarray:
+    """Decode an image as uint8 (H, W). JPEGs use simplejpeg, because OpenCV ignores truncation."""
+    data = file.read_bytes()
+    with suppress(ValueError, cv2.error):
+        if data.startswith(JPEG_START):
+            plane: np.ndarray | None = simplejpeg.decode_jpeg(data, colorspace="GRAY")[..., 0]
+        else:
+            plane = cv2.imdecode(np.frombuffer(data, np.uint8), cv2.IMREAD_GRAYSCALE)
+        if plane is not None:
+            return plane
+    raise _UnusableError(f"undecodable: {file.name}")
 
 
 def read_flow(files: Sequence[Path], bound: float) -> np.ndarray:
     """Read a pair of u and v images, written with the given bound, as float32 (2, H, W) flow in pixels."""
-    planes = []
-    for file in files:
-        plane = cv2.imdecode(np.fromfile(file, np.uint8), cv2.IMREAD_GRAYSCALE)
-        if plane is None:
-            raise _UnusableError(f"undecodable: {file.name}")
-        planes.append(plane)
+    planes = [_read_plane(file) for file in files]
     if planes[0].shape != planes[1].shape:
         raise _UnusableError(f"unequal sizes: {files[0].name} and {files[1].name}")
     values: np.ndarray = (np.stack(planes).astype(np.float32) * 2 - 255) / 255 * np.float32(bound)
@@ -131,6 +139,9 @@ def pack_motion(
 
     Returns:
         The number of pairs, their rate and the number of resumed videos; empty if the shard was up to date.
+
+    Raises:
+        UserError: If a folder records another bound or frame offset than the motion's.
     """
     kind = spec.motion_kind
     params = cast(PrecomputedParameters, kind.parsed_parameters)
@@ -138,15 +149,18 @@ def pack_motion(
     entries = read_shard_list(videos)
     skipped = eval_only(entries) if kind.training_videos_only else []
     num_repeated = abs(kind.frame_offset) if params.count == "pairs" else 0
+    parameters = shard_parameters(kind, params.model_dump(), quantization, num_repeated, skipped)
 
     with Stage("extract_motion", motion_modules(kind), output) as stage:
         shard = Shard(frames)
         if stage.reuse(
-            shard_parameters(kind, params.model_dump(), quantization, num_repeated, skipped),
+            parameters | {"flow_images": flow_images_digest(entries)},
             {frames: artifact_digest(frames), videos: videos_digest(entries)},
             distribution_versions(["torch", "simplejpeg", "opencv-contrib-python-headless"]),
         ):
             return {}
+        for entry in entries:
+            check_recorded_flow(Path(entry["path"]), kind.frame_offset, params.written_bound, spec.motion)
 
         start = time.perf_counter()
         num_rows = 0

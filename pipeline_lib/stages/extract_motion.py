@@ -33,13 +33,15 @@ def plan_job(jobs: "Jobs", wildcards: Mapping[str, str]) -> JobPlan:
     name = wildcards["motion"]
     motion = jobs.config.motions[name]
     spec = jobs.plan.motion(dataset, wildcards["frame_format"], name)
-    videos = "training videos" if motion.training_videos_only else "videos"
+    parts = ["training videos" if motion.training_videos_only else "videos"]
+    if METHODS[motion.method].reads_files:
+        parts.append("flow images")
     weights = motion.parsed_parameters.weights_file
     return JobPlan(
         non_default(motion) | {"parameters": non_default(motion.parsed_parameters)},
         {"spec": spec, "max_failed_fraction": jobs.config.datasets[dataset].max_failed_fraction},
         unused=[] if motion.reads_lists else ["videos"],
-        parts={"videos": [f"{videos} of {wildcards['shard']}"]},
+        parts={"videos": [f"{part} of {wildcards['shard']}" for part in parts]},
         modules=stage_modules.motion_modules(motion),
         files={} if weights is None else {f"motions.{name}": str(weights)},
         rule=rule_of(jobs.config, name),

@@ -2,14 +2,14 @@
 
 This module imports no decoder, because it is part of the frames stage's fingerprint.
 
-Layouts of a folder of frames: ``img_00001.jpg`` with ``flow_x_00001.jpg`` and ``flow_y_00001.jpg`` (denseflow,
-MMAction2 rawframes); ``x_00001.jpg`` and ``y_00001.jpg``, or subdirectories ``u`` and ``v`` (older TSN layouts); and
-``00001.jpg`` (Something-Something). denseflow names the flow to frame t + 2 ``flow_x_p2_00001.jpg``, and the flow to
-frame t − 2 ``flow_x_m2_00003.jpg``.
+The frames of a video share any prefix, which is followed by their number: ``img_00001.jpg`` (MMAction2),
+``VIDEO_000001.jpg`` (PySlowFast), ``VIDEO-000001.jpg`` (Charades) or ``00001.png`` (JHMDB). Motion files beside them
+are no part of the video, so they affect neither its digest nor its validity. ``flow_folders`` reads those.
 """
 
 import hashlib
 import json
+import os
 import re
 import stat
 from collections.abc import Mapping, Sequence
@@ -46,6 +46,11 @@ def eval_only(videos: Sequence[Mapping[str, Any]]) -> list[str]:
     return sorted(video["id"] for video in videos if video.get("eval_only"))
 
 
+def flow_images_digest(videos: Sequence[Mapping[str, Any]]) -> str:
+    """Digest the flow images beside the frames of a shard's videos."""
+    return digest({video["id"]: video["flow_digest"] for video in videos if "flow_digest" in video})
+
+
 def manifest_digests(folder: Path) -> dict[str, str]:
     """Digest the parts of a manifest that jobs depend on: the videos of each shard, and those of each subset."""
     summary = read_summary(folder / SUMMARY)
@@ -54,6 +59,7 @@ def manifest_digests(folder: Path) -> dict[str, str]:
         videos = read_shard_list(path)
         digests[f"videos of {path.stem}"] = videos_digest(videos)
         digests[f"training videos of {path.stem}"] = digest([videos_digest(videos), eval_only(videos)])
+        digests[f"flow images of {path.stem}"] = flow_images_digest(videos)
     for column, subsets in summary.subsets.items():
         table = read_table(folder / MANIFEST, ["id", "labels", "status", column]).to_pydict()
         rows = list(zip(*table.values(), strict=True))
@@ -96,16 +102,15 @@ _KINDS = {stat.S_IFIFO: "a pipe", stat.S_IFSOCK: "a socket", stat.S_IFCHR: "a de
 def file_identity(path: Path) -> tuple[int, int]:
     """Return the size in bytes and the ctime in ns, which, unlike the mtime, no tool can set back.
 
-    For a folder of images, return the total size and the latest ctime: overwriting an image does not change the folder
-    itself.
+    For a folder, return the total size and the latest ctime of its frames.
     """
     status = path.stat()
     if not stat.S_ISDIR(status.st_mode):
         return status.st_size, change_time_ns(path, status)
-    images = {image: image.stat() for image in image_files(path)}
+    images = {image: image.stat() for image in frame_files(path)}
     change_times = [change_time_ns(image, image_status) for image, image_status in images.items()]
     num_bytes = sum(image_status.st_size for image_status in images.values())
-    return num_bytes, max([change_time_ns(path, status), *change_times])
+    return num_bytes, max(change_times, default=change_time_ns(path, status))
 
 
 def not_regular(path: Path) -> str:
@@ -123,26 +128,36 @@ def printable(text: str) -> str:
     return bytes_shown.encode("utf-8", "backslashreplace").decode()
 
 
-def image_files(folder: Path) -> list[Path]:
-    """List a frame folder's images sorted by name, followed by those in its ``u`` and ``v`` subfolders."""
-    images = []
-    for directory in (folder, folder / "u", folder / "v"):
-        if directory == folder or directory.is_dir():
-            images += sorted(file for file in directory.iterdir() if file.suffix.lower() in (".jpg", ".jpeg", ".png"))
-    return images
+NUMBERED_IMAGE = re.compile(r"(?P<prefix>.*?)(?P<number>[0-9]+)\.(?:jpe?g|png)", re.IGNORECASE)
+MOTION_IMAGE = re.compile(
+    r"(?P<channel>flow_[xy]|[xy]|flow|edges|difference)(?P<step>_[pm][0-9]+(?=_))?_?[0-9]+\.(?:jpe?g|png)",
+    re.IGNORECASE,
+)
+"""The names that denseflow, TSN and ``flowdistill flow`` give to images of motion."""
+
+
+def is_image(name: str) -> bool:
+    """Return whether a file name is that of an image. macOS leaves hidden files with the same suffix beside them."""
+    return name.lower().endswith((".jpg", ".jpeg", ".png")) and not name.startswith(".")
+
+
+def frame_files(folder: Path) -> list[Path]:
+    """List the images in a folder that do not hold motion, sorted by name."""
+    names = sorted(filter(is_image, os.listdir(folder)))  # noqa: PTH208 (faster)
+    return [folder / name for name in names if not MOTION_IMAGE.fullmatch(name)]
 
 
 def read_through(path: Path) -> None:
     """Read a file or a folder's images to the end, which waits out a stalled file server."""
-    for file in image_files(path) if path.is_dir() else [path]:
+    for file in frame_files(path) if path.is_dir() else [path]:
         with open(file, "rb") as opened:
             while opened.read(1 << 20):
                 pass
 
 
 def frames_digest(folder: Path) -> str:
-    """Return the SHA-256 of the names and sizes of a folder's images."""
-    sizes = [(image.relative_to(folder).as_posix(), image.stat().st_size) for image in image_files(folder)]
+    """Return the SHA-256 of the names and sizes of a folder's frames."""
+    sizes = [(image.relative_to(folder).as_posix(), image.stat().st_size) for image in frame_files(folder)]
     return hashlib.sha256(repr(sizes).encode()).hexdigest()
 
 
@@ -164,61 +179,37 @@ def digest_as(recorded: str, path: Path) -> str:
     return hash_file(path, whole=not recorded.startswith(_SAMPLED))
 
 
-_NAME = re.compile(
-    r"(?:(?P<prefix>img|image|frame|flow_x|flow_y|x|y)_?)?(?:(?<=[xy]_)(?P<step>[pm]\d+)_)?(?P<number>\d+)",
-    re.IGNORECASE,
-)
-
-
 class FrameFolder(NamedTuple):
-    """The image paths of one video, in frame order.
+    """The frames of one video in order, and the number of the first.
 
-    ``flow_x`` and ``flow_y`` have equal length and are empty if there is no flow. If the directory is unusable,
-    ``problem`` is ``reason: detail`` and the paths must be ignored. ``frame_offset`` is None unless the names state it.
+    If the folder is unusable, ``problem`` is ``reason: detail`` and there are no frames.
     """
 
     frames: Sequence[Path] = ()
-    flow_x: Sequence[Path] = ()
-    flow_y: Sequence[Path] = ()
+    first_number: int = 0
     problem: str = ""
-    frame_offset: int | None = None
 
 
 def read_frame_folder(folder: Path) -> FrameFolder:
-    """List the frames and flow images in a video's directory. Errors are reported in ``problem``."""
+    """List the frames in a video's folder. Errors are reported in ``problem``."""
     frames: dict[int, Path] = {}
-    flow_x: dict[int, Path] = {}
-    flow_y: dict[int, Path] = {}
-    by_prefix = {"flow_x": flow_x, "x": flow_x, "u": flow_x, "flow_y": flow_y, "y": flow_y, "v": flow_y}
-    frame_offset = None
-    for image in image_files(folder):
-        match = _NAME.fullmatch(image.stem)
+    prefixes: dict[str, Path] = {}
+    for image in frame_files(folder):
+        match = NUMBERED_IMAGE.fullmatch(image.name)
         if match is None:
-            return FrameFolder(problem=f"unnumbered images: {image.name} is named as no frame of a video")
-        prefix = (match["prefix"] or "").lower() if image.parent == folder else image.parent.name
-        if match["step"]:
-            frame_offset = int(match["step"].lower().replace("p", "+").replace("m", "-"))
-        duplicate = by_prefix.get(prefix, frames).setdefault(int(match["number"]), image)
+            return FrameFolder(problem=f"unnumbered images: the name {printable(image.name)} does not end in a number")
+        prefixes.setdefault(match["prefix"], image)
+        duplicate = frames.setdefault(int(match["number"]), image)
         if duplicate != image:
-            return FrameFolder(problem=f"unnumbered images: {duplicate.name} and {image.name} have the same number")
+            names = printable(f"{duplicate.name} and {image.name}")
+            return FrameFolder(problem=f"unnumbered images: {names} have the same number")
 
     if not frames:
-        return FrameFolder(problem="empty: the folder holds no images" + (" but flow" if flow_x or flow_y else ""))
-    for axis, (present, other) in {"y": (flow_x, flow_y), "x": (flow_y, flow_x)}.items():
-        unpaired = sorted(present.keys() - other.keys())
-        if unpaired:
-            return FrameFolder(problem=f"missing flow: {present[unpaired[0]].name} has no flow along {axis}")
-
-    for images, description in ((frames, "frames"), (flow_x, "flow")):
-        for number, successor in pairwise(sorted(images)):
-            if successor != number + 1:
-                return FrameFolder(problem=f"missing {description}: there is no number {number + 1}")
-    if flow_x and min(flow_x) != min(frames) - min(frame_offset or 0, 0):
-        first = frames[min(frames)].name
-        first_flow = flow_x[min(flow_x)].name
-        return FrameFolder(problem=f"unmatched flow: it begins with {first_flow}, the frames with {first}")
-    return FrameFolder(_in_order(frames), _in_order(flow_x), _in_order(flow_y), frame_offset=frame_offset)
-
-
-def _in_order(images: Mapping[int, Path]) -> list[Path]:
-    return [images[number] for number in sorted(images)]
+        return FrameFolder(problem="empty: the folder holds no frames")
+    if len(prefixes) > 1:
+        first, second, *_ = (printable(image.name) for image in prefixes.values())
+        return FrameFolder(problem=f"unequal names: {first} and {second} are not frames of one video")
+    for number, successor in pairwise(sorted(frames)):
+        if successor != number + 1:
+            return FrameFolder(problem=f"missing frames: there is no number {number + 1}")
+    return FrameFolder([frames[number] for number in sorted(frames)], min(frames))

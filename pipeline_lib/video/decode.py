@@ -80,6 +80,8 @@ class DecodingOptions:
     Attributes:
         short_side: Larger videos are downscaled to this short side, in pixels.
         fps: Highest output frame rate. None keeps every frame.
+        repeat_frames: Whether to reach ``fps`` by repeating frames where the video is slower.
+        square_pixels: Whether to stretch pixels that are not square, as a player does.
         keep_corrupt: Whether to ignore errors and keep the frames that decode.
         start, end: The segment to decode, in seconds.
         stall_seconds, total_seconds: Timeouts per frame and for the whole video.
@@ -94,6 +96,8 @@ class DecodingOptions:
 
     short_side: int
     fps: float | None = None
+    repeat_frames: bool = False
+    square_pixels: bool = True
     keep_corrupt: bool = False
     start: float | None = None
     end: float | None = None
@@ -124,9 +128,11 @@ class DecodingOptions:
 
     @property
     def output_fps(self) -> float | None:
-        """The rate of the decoded frames, if it is known. It never exceeds the source's, so no frame is duplicated."""
+        """The rate of the decoded frames, if it is known. Only with ``repeat_frames`` can it exceed the source's."""
         if self.fps is None:
             return self.source_fps
+        if self.repeat_frames:
+            return self.fps
         return min(self.fps, self.min_fps or self.source_fps or self.fps)
 
     @property
@@ -150,8 +156,8 @@ def _input(path: Path, options: DecodingOptions, **arguments: object) -> "ffmpeg
             # ffmpeg would stop here and silently truncate the video.
             raise DecodingError(f"unequal names: {image.name} is named otherwise than {first.name}")
 
-    folder = str(path).replace("%", "%%")
-    pattern = f"file:{folder}/{prefix}%0{len(digits)}d{first.suffix}"
+    start = f"{path}/{prefix}".replace("%", "%%")
+    pattern = f"file:{start}%0{len(digits)}d{first.suffix}"
     fps = options.source_fps or _IMAGES_PER_SECOND
     arguments |= {"format": "image2", "format_whitelist": "image2", "framerate": f"{fps:g}"}
     # Image viewers ignore the pixel aspect ratio.
@@ -162,7 +168,7 @@ def image_filters(options: DecodingOptions) -> list[Filter]:
     """Return the filters that make a frame look as a player shows it, at most ``short_side`` high or wide."""
     side = options.short_side
     # Non-square pixels are stretched, never squeezed. The probe computes the same size.
-    aspect = f"if(lt(abs(sar-1),{SQUARE_TOLERANCE}),1,sar)"
+    aspect = f"if(lt(abs(sar-1),{SQUARE_TOLERANCE}),1,sar)" if options.square_pixels else "1"
     width = f"(iw*max({aspect},1))"
     height = f"(ih/min({aspect},1))"
     short = f"max(min({width},{height}),{side})"
@@ -282,7 +288,11 @@ def decoding_command(path: Path, options: DecodingOptions) -> list[str]:
     timing: dict[str, object] = {"fps_mode": "passthrough"}
     fps = options.output_fps
     source_fps = options.source_fps
-    if options.fps is not None and (options.min_fps or not source_fps):
+    is_uneven = options.min_fps or not source_fps
+    if options.fps is not None and options.repeat_frames and (is_uneven or options.fps > (source_fps or 0)):
+        # These are the frames of `ffmpeg -vf fps=N`, counted from the first one.
+        stream = stream.filter("fps", fps=f"{fps:.9g}")
+    elif options.fps is not None and is_uneven:
         shift = NEAREST / source_fps if source_fps else ROUNDING_SECONDS
         if options.end is None and not path.is_fifo():
             shift += _first_time(path, options) or 0.0

@@ -80,7 +80,6 @@ class Probe:
         usable: Whether any frame was decoded.
         stream: Index among the file's video streams, excluding cover art.
         transient: Whether the problem may be transient (caused by the machine), so the file must be probed again.
-        num_flows: Number of flow fields in a frame directory.
         seconds: Duration of the decoded frames, or the duration in the header from the first frame on.
         sampled_digest: Digest of the size, head and tail, set if ``content_digest`` covers the whole file.
         start_offset: Seconds from the start of the file to the first frame; 0 if below ``MIN_START_OFFSET``.
@@ -104,7 +103,6 @@ class Probe:
     usable: bool = False
     stream: int = 0
     transient: bool = False
-    num_flows: int | None = None
     seconds: float | None = None
     sampled_digest: str = ""
     start_offset: float = 0.0
@@ -249,37 +247,34 @@ def _read_image(image: Path) -> av.VideoFrame:
         return next(container.decode(video=0))
 
 
-def _probe_frames(path: Path, decode: bool) -> Probe:
-    """Probe a directory of numbered images. Without ``decode``, only the first of each stream is decoded."""
+def _probe_frames(path: Path, decode: bool, stats: _FrameStats) -> Probe:
+    """Probe a directory of numbered images. Without ``decode``, only the first is decoded."""
     folder = read_frame_folder(path)
     if folder.problem:
         return Probe(problem=folder.problem)
-    for image in (*folder.frames, *folder.flow_x, *folder.flow_y):
+    for image in folder.frames:
         if image.stat().st_size == 0:
             return Probe(problem=f"damaged packet: {image.name} is empty")
 
     size: tuple[int, int] | None = None
-    stats = _FrameStats()
-    for images in (folder.frames, folder.flow_x, folder.flow_y):
-        for image in images:
-            try:
-                frame = _read_image(image)
-            except (av.FFmpegError, StopIteration, IndexError, ValueError) as error:
-                problem = f"undecodable: {image.name}: {_first_line(error)}"
-                return Probe(problem=problem, transient=is_transient(error, image))
+    for image in folder.frames:
+        try:
+            frame = _read_image(image)
+        except (av.FFmpegError, StopIteration, IndexError, ValueError) as error:
+            problem = f"undecodable: {image.name}: {_first_line(error)}"
+            return Probe(problem=problem, transient=is_transient(error, image))
 
-            size = size or (frame.height, frame.width)
-            if (frame.height, frame.width) != size:
-                sizes = f"{image.name} is {frame.width}×{frame.height}, {folder.frames[0].name} is {size[1]}×{size[0]}"
-                return Probe(problem=f"unequal sizes: {sizes}")
-            if images is folder.frames:
-                stats.add(frame)
-            if not decode and not stats.has_16_bits:
-                break
+        size = size or (frame.height, frame.width)
+        if (frame.height, frame.width) != size:
+            sizes = f"{image.name} is {frame.width}×{frame.height}, {folder.frames[0].name} is {size[1]}×{size[0]}"
+            return Probe(problem=f"unequal sizes: {sizes}")
+        stats.add(frame)
+        if not decode and not stats.has_16_bits:
+            break
 
     assert size is not None
     summary = stats.summary() if decode or stats.has_16_bits else {}
-    return Probe(len(folder.frames), None, *size, usable=True, num_flows=len(folder.flow_x) or None, **summary)
+    return Probe(len(folder.frames), None, *size, usable=True, **summary)
 
 
 def probe_file(path: Path, decode: bool, describe_content: bool = True) -> Probe:
@@ -292,7 +287,7 @@ def probe_file(path: Path, decode: bool, describe_content: bool = True) -> Probe
     """
     av.logging.set_level(None)
     if path.is_dir():
-        return replace(_probe_frames(path, decode), content_digest=frames_digest(path))
+        return replace(_probe_frames(path, decode, _FrameStats(describe_content)), content_digest=frames_digest(path))
     irregularity = not_regular(path)
     if irregularity:
         return Probe(problem=irregularity)

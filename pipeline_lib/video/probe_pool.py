@@ -29,6 +29,11 @@ from pipeline_lib.video.ffmpeg import DECODER_BYTES
 from pipeline_lib.video.probe import Probe, probe_file, unreadable
 
 
+@cache
+def _probing_code() -> str:
+    return digest([code_identity("manifest", [Probe.__module__]), av.__version__, list(Probe().to_json())])
+
+
 class ProbeCache:
     """A log of probes, found by path or by content. Several threads and processes can use one log at once.
 
@@ -42,8 +47,7 @@ class ProbeCache:
 
     def __init__(self, path: Path | None, variant: str) -> None:
         self._path = path
-        code = code_identity("manifest", [Probe.__module__])
-        self._origin = digest([variant, code, av.__version__, list(Probe().to_json())])
+        self._origin = digest([variant, _probing_code()])
         self.entries: dict[str, tuple[tuple[int, ...], Probe]] = {}
         # The suffix is part of the key because it can decide the container format.
         self._by_size: dict[tuple[int, str], dict[str, Probe]] = {}

@@ -10,14 +10,17 @@ import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
+import numpy as np
 import pandas as pd
 import pytest
 import slurm_project as slurm
 import torch
 import yaml
+from desktop import wait_until
 from loopback_server import Resource, loopback_server
 from many_videos import PREDICT, check_rows, make_videos
 from safetensors.torch import load_file
+from small_fit import write_video
 from small_project import Project, Run, wait_for
 
 from flowdistill.workflow.doctor import Doctor
@@ -387,3 +390,28 @@ def test_training_survives_preemption_an_edit_a_second_run_and_gc(
     (remedy,) = re.findall("`(scancel .*)`", orphaned.describe())
     subprocess.run(remedy.split(), check=True)
     wait_for(lambda: time.sleep(0.5) or not active_invocations(Layout(project.output)))
+
+
+def test_an_array_of_flow_commands_computes_each_video_once_and_survives_a_killed_task(tmp_path: Path) -> None:
+    num_videos = 6
+    num_frames = 200
+    for seed in range(num_videos):
+        frames = np.random.default_rng(seed).integers(0, 256, (num_frames, 48, 64, 3), np.uint8)
+        write_video(tmp_path / f"videos/{seed}.mp4", frames)
+    command = f"{sys.executable} -m flowdistill flow videos -o rawframes --method dis --threads 1"
+    submit = ["sbatch", "--parsable", "--array=1-3", "--mem=1G", "--output=%a.log", "--wrap", command]
+    job = subprocess.run(submit, cwd=tmp_path, check=True, capture_output=True, text=True).stdout.strip()
+
+    try:
+        wait_until(lambda: any(tmp_path.glob("rawframes/.*.part/*/*/flow_x_00010.jpg")), 600)
+        subprocess.run(["scancel", "--full", "--signal=KILL", f"{job}_1"], check=True)
+        wait_until(lambda: all(folder != str(tmp_path) for _, folder in slurm.queue("%i", "%Z")), 600)
+    finally:
+        subprocess.run(["scancel", job], check=False)
+
+    logs = [(tmp_path / f"{task}.log").read_text() for task in (2, 3)]
+    counts = [re.search(r"(\d+) videos? written, (\d+) up to date, 0 failed", log) for log in logs]
+    assert [int(match[1]) + int(match[2]) for match in counts] == [num_videos] * 2, logs
+    assert 0 < sum(int(match[1]) for match in counts) <= num_videos
+    assert len(list(tmp_path.glob("rawframes/[!.]*/flow_*.jpg"))) == num_videos * 2 * (num_frames - 1)
+    assert not list(tmp_path.glob("rawframes/.*.part"))

@@ -288,11 +288,11 @@ def test_flow_stops_with_ctrl_c_resumes_and_replaces_a_changed_video(tmp_path: P
     assert process.returncode != 0 and "Traceback" not in text and not folder.exists(), text
 
     run("flow", videos, "-o", output, "--frames")
-    assert len(list(folder.iterdir())) == 3 * 15 * 28 - 2
+    assert len(list(folder.glob("*.jpg"))) == 3 * 15 * 28 - 2
     # Windows can rename neither an open file nor onto an existing folder, and its shells do not expand patterns.
     write_video(videos / LABELS["rise"] / "long 鼠.mp4", square_frames("rise", 0))
-    run("flow", videos / "*" / "*.mp4", "-o", output, "--class-folder", "--format", "npy", "--overwrite")
-    assert list(folder.parent.rglob("*")) == [folder, folder / "flow.npy"]
+    run("flow", videos / "*" / "*.mp4", "-o", output, "--class-folder", "--format", "npy", "--frames", "--overwrite")
+    assert list(folder.parent.iterdir()) == [folder] and len(list(folder.glob("*.jpg"))) == 12
     vertical = np.load(folder / "flow.npy")[:, 1]
     assert vertical.shape == (11, 72, 96) and np.quantile(vertical, 0.01) == pytest.approx(-2, abs=0.5)
 

@@ -19,6 +19,7 @@ from pipeline_lib.artifacts.provenance import read_metadata
 from pipeline_lib.artifacts.tables import read_table
 from pipeline_lib.config.errors import combine_errors
 from pipeline_lib.config.experiments import IMPORTED, Experiment
+from pipeline_lib.config.motions import PrecomputedParameters
 from pipeline_lib.config.proposals import BoxFile, HubDetector, TorchvisionDetector
 from pipeline_lib.config.stage_modules import training_modules
 from pipeline_lib.download.summary import describe_failures
@@ -33,6 +34,8 @@ from pipeline_lib.orchestration.runtime.profiles import gpus_by_rule
 from pipeline_lib.utils.caches import local_disk_folder, python_environment
 from pipeline_lib.utils.errors import UserError, first_few
 from pipeline_lib.utils.gpu import outdated_driver, visible_gpus
+from pipeline_lib.video.content import read_shard_list
+from pipeline_lib.video.flow_folders import check_recorded_flow
 
 # The smallest clips in the papers are those of R(2+1)D: 8 frames of 112×112 pixels, cropped from 128×171.
 _PAPER_CLIP_PIXELS = 8 * 112**2
@@ -80,6 +83,7 @@ class Preflight:
             check_starts(trainings)
             self._check_machine(names, jobs)
         self.has_run = True
+        self._check_precomputed_flow(names)
 
         problems = [problem for job in jobs for problem in self._data_problems(job)]
         problems += self._model_problems(self._model_requests(names, jobs))
@@ -247,6 +251,18 @@ class Preflight:
         """Read a dataset's manifest summary, or return None if the manifest has yet to be built."""
         path = self.layout.summary(dataset)
         return read_summary(path) if self.reruns.decide(self.reruns.jobs.name(path)).action == "done" else None
+
+    def _check_precomputed_flow(self, names: Sequence[str]) -> None:
+        """Compare precomputed motions with the record of one video per shard. The jobs check all of them."""
+        for name in names:
+            if not (name.startswith("motion/") and name.endswith(".h5")):
+                continue
+            _, dataset, _, motion, file = name.split("/")
+            kind = self.config.motions[motion]
+            parameters = kind.parsed_parameters
+            if isinstance(parameters, PrecomputedParameters) and self._summary(dataset) is not None:
+                for video in read_shard_list(self.layout.shard_list(dataset, Path(file).stem))[:1]:
+                    check_recorded_flow(Path(video["path"]), kind.frame_offset, parameters.written_bound, motion)
 
     def _data_problems(self, job: _NetworkJob) -> Iterator[str]:
         replicate = job.replicate

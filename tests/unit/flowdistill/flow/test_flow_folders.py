@@ -2,15 +2,19 @@
 
 import csv
 import os
+import re
 import shutil
 import subprocess
 import sys
 import tempfile
 import threading
+from collections.abc import Callable
+from contextlib import nullcontext, suppress
 from pathlib import Path
 
 import cv2
 import numpy as np
+import psutil
 import pytest
 import torch
 from desktop import wait_until
@@ -20,19 +24,24 @@ from rawframes import denseflow_bytes
 from small_fit import write_video
 
 from flowdistill.__main__ import main
+from flowdistill.flow import files
 from flowdistill.flow.estimators import CpuEstimator
 from flowdistill.flow.files import FileFormat
 from flowdistill.flow.sources import shard_video_name
 from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.config.data import DatasetConfig, FrameFormat, Motion
-from pipeline_lib.config.job_specs import FramesSpec, MotionSpec
+from pipeline_lib.config.job_specs import FramesSpec, ManifestSpec, MotionSpec
 from pipeline_lib.datasets.custom import read_rawframes
+from pipeline_lib.manifest.build import build_manifest
 from pipeline_lib.motion.extract import extract_motion
 from pipeline_lib.motion.precomputed import pack_motion
 from pipeline_lib.motion.quantize import Quantization, decode_image
 from pipeline_lib.motion.self_test import SHIFT, moving_texture
-from pipeline_lib.video.content import write_shard_list
+from pipeline_lib.utils.errors import UserError
+from pipeline_lib.video.content import eval_only, read_shard_list, write_shard_list
 from pipeline_lib.video.extract_frames import extract_frames
+from pipeline_lib.video.ffmpeg import ffmpeg_executable
+from pipeline_lib.video.flow_folders import read_records
 from pipeline_lib.video.shards import Shard
 
 CHEAP = ("--method", "frame_difference")
@@ -58,8 +67,19 @@ def noise_video(path: str | Path, num_frames: int = 4, seed: int = 0) -> Path:
 
 def contents(root: str | Path) -> dict[str, bytes]:
     """Read every file of an output folder, including unfinished ones, except for its bookkeeping."""
-    files = (path for path in Path(root).rglob("*") if path.is_file() and ".flowdistill" not in path.parts)
-    return {path.relative_to(root).as_posix(): path.read_bytes() for path in files}
+    paths = (path for path in Path(root).rglob("*") if path.is_file() and ".flowdistill" not in str(path))
+    return {path.relative_to(root).as_posix(): path.read_bytes() for path in paths}
+
+
+def reported(report: str, root: str = "out") -> set[str]:
+    """Return the stems of the videos in one of the reports."""
+    path = Path(root, ".flowdistill", f"{report}.csv")
+    lines = path.read_text(encoding="utf-8").splitlines() if path.exists() else []
+    return {Path(row["video"].rpartition(": ")[2]).stem for row in csv.DictReader(lines)}
+
+
+def ffmpeg(*words: str | Path) -> None:
+    subprocess.run([ffmpeg_executable(), "-nostdin", "-v", "error", "-y", *words], check=True)
 
 
 def opencv_frames(video: Path) -> list[np.ndarray]:
@@ -138,7 +158,7 @@ def test_arrays_hold_the_unquantized_motion(method: str, weights: Path) -> None:
     }
     video = write_video(Path("a.mp4"), moving_texture(3, 128, 130))
     assert flow(video, "-o", "out", "--format", "npy", "--method", method, "--parameters", parameters[method]) == 0
-    (file,) = Path("out/a").iterdir()
+    (file,) = Path("out/a").glob("[!.]*")
     motion = np.load(file, mmap_mode="r")
     expected = [0] if method == "flow_edges" else [SHIFT, 0]
     assert motion.dtype == np.float32 and motion.shape == (2, len(expected), 128, 130)
@@ -159,7 +179,9 @@ def test_bad_videos_are_reported_and_do_not_stop_the_others() -> None:
     assert problems == {"still": "too short", "cut": "truncated", "page": "not a video"}
 
     assert flow("videos/cut.mkv", "-o", "out", *CHEAP, "--on-decode-error", "keep") == 0
-    assert 5 < len(contents("out/cut")) < 20 and not Path("out/.flowdistill/failed.csv").exists()
+    assert 5 < len(contents("out/cut")) < 20
+    # Another list of videos leaves the other rows alone.
+    assert reported("failed") == {"still", "page"} and reported("adjusted") == {"cut"}
 
 
 @pytest.mark.slow
@@ -193,12 +215,86 @@ def test_nothing_is_replaced_without_the_overwrite_flag() -> None:
     assert flow("videos", "-o", "out", *CHEAP) == 2
     assert contents("out") == before
 
+    # The frames of the old video would not match, and are never deleted without being written again.
+    assert flow("videos", "-o", "out", *CHEAP, "--overwrite") == 2
     Path("out/a/notes.txt").write_text("mine")
-    assert flow("videos", "-o", "out", *CHEAP, "--overwrite") == 2 and Path("out/a/notes.txt").exists()
-    Path("out/a/notes.txt").unlink()
-    shutil.rmtree("out/.flowdistill")
-    assert flow("videos", "-o", "out", *CHEAP, "--frames") == 2
-    assert flow("videos", "-o", "out", *CHEAP, "--frames", "--overwrite") == 0
+    assert flow("videos", "-o", "out", *CHEAP, "--frames") == flow("videos", "-o", "fresh", *CHEAP, "--frames") == 0
+    assert contents("out") == contents("fresh") | {"a/notes.txt": b"mine"}
+
+    # Without the record, the files could be anybody's.
+    Path("out/a/.flowdistill.json").unlink()
+    assert flow("videos", "-o", "out", *CHEAP, "--frames", "--overwrite") == 2
+
+
+def test_motion_is_added_to_existing_frames_which_stay_as_they_are() -> None:
+    video = noise_video("videos/jump/a.mp4")
+    Path("out/jump/a").mkdir(parents=True)
+    ffmpeg("-i", video, "out/jump/a/img_%05d.jpg")
+    frames = contents("out")
+
+    Path("list.txt").write_text("out/jump/a\n")
+    assert flow("list.txt", "-o", "out", *CHEAP) == 0
+    assert flow("videos", "-o", "out", *CHEAP, "--frame-offset", "2", "--frames") == 0
+    assert reported("adjusted") == {"a"}
+    added = [f"difference_{t:05d}.jpg" for t in range(3)] + [f"difference_p2_{t:05d}.jpg" for t in range(2)]
+    assert contents("out").keys() - frames.keys() == {f"jump/a/{name}" for name in added}
+    assert contents("out").items() > frames.items()
+
+
+@pytest.mark.slow
+def test_outputs_that_share_a_folder_always_show_the_same_frames() -> None:
+    noise_video("videos/a.mp4", 12)
+    assert flow("videos", "-o", "out", *CHEAP, "--frames") == flow("out", "-o", "out", *CHEAP, "--format", "npy") == 0
+    before = contents("out")
+    slower = ("videos", "-o", "out", *CHEAP, "--frame-offset", "2", "--fps", "5")
+    assert flow(*slower) == flow(*slower, "--overwrite") == flow(*slower, "--frames") == 2
+    assert contents("out") == before
+    assert flow(*slower, "--frames", "--overwrite") == flow(*slower, "--frames", "-o", "fresh") == 0
+    assert contents("out") == contents("fresh")
+
+    # Frames that somebody has extracted again are theirs, although they have our names.
+    ffmpeg("-i", "videos/a.mp4", "-start_number", "0", "out/a/img_%05d.jpg")
+    before = contents("out")
+    assert flow(*slower, "--frames", "--overwrite", "--bound", "9") == 1
+    assert contents("out") == before
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("rate", "filters", "is_named"),
+    [
+        ("30", "null", False),
+        ("50", "null", False),
+        ("24", "null", True),
+        ("7", "null", True),
+        ("30", "select='lt(t,2)+not(mod(n,2))'", True),
+        ("60", "select='lt(t,1)+gte(t,2)'", True),
+    ],
+)
+def test_the_frame_rate_is_the_one_that_was_asked_for(rate: str, filters: str, is_named: bool) -> None:
+    # The gray level tells the time.
+    source = f"color=s=32x32:r={rate}:d=4,geq=lum=16+50*T:cb=128:cr=128"
+    ffmpeg("-f", "lavfi", "-i", source, "-vf", filters, "-fps_mode", "vfr", "-qp", "0", "a.mp4")
+    assert flow("a.mp4", "-o", "out", *CHEAP, "--frames", "--fps", "30") == 0
+
+    levels = np.array([cv2.imread(str(path)).mean() for path in sorted(Path("out/a").glob("img_*"))])
+    errors = levels * 219 / 255 / 50 - np.arange(len(levels)) / 30
+    assert len(levels) == pytest.approx(120, abs=1)
+    assert np.abs(errors[np.r_[:29, 61:119]]).max() < 0.04 + 1 / min(int(rate), 15)
+    assert reported("adjusted") == ({"a"} if is_named else set())
+
+
+@pytest.mark.slow
+def test_frames_have_the_size_that_opencv_reads_or_the_video_is_named() -> None:
+    Path("videos").mkdir()
+    source = ("-f", "lavfi", "-i", "testsrc2=s=64x48:r=10:d=0.4")
+    ffmpeg(*source, "-vf", "setsar=4/3", "videos/anamorphic.mp4")
+    ffmpeg(*source, "-vf", "setfield=tff", "-flags", "+ildct+ilme", "videos/interlaced.mp4")
+    ffmpeg("-display_rotation", "90", "-i", "videos/anamorphic.mp4", "-c", "copy", "videos/rotated.mp4")
+    assert flow("videos", "-o", "out", *CHEAP) == 0
+    for video in Path("videos").iterdir():
+        assert cv2.imread(f"out/{video.stem}/difference_00000.jpg").shape == opencv_frames(video)[0].shape
+    assert reported("adjusted") == {"interlaced"}
 
 
 @pytest.mark.slow
@@ -219,7 +315,8 @@ class Interruption(Exception):  # noqa: N818
 STEPS = st.one_of(
     st.tuples(st.just("replace"), st.integers(2, 30)),
     st.tuples(st.just("interrupt"), st.integers(0, 4)),
-    st.tuples(st.just("options"), st.sampled_from(["--format npy", "--frame-offset -1", "--bound 99"])),
+    st.tuples(st.just("interrupt publishing"), st.integers(0, 70)),
+    st.tuples(st.just("options"), st.sampled_from(["--format npy", "--frame-offset -1", "--bound 99", "--fps 20"])),
     st.tuples(st.just("delete"), st.integers(0, 99)),
     st.tuples(st.just("run"), st.just(0)),
 )
@@ -233,6 +330,8 @@ def test_any_sequence_of_edits_and_interruptions_ends_like_a_fresh_run(steps: li
     noise_video(root / "videos/c/a.mp4", 30)
     noise_video(root / "videos/c/b.mp4", 12)
     options = ""
+    (root / "out/c/a").mkdir(parents=True)
+    (root / "out/c/a/notes.txt").write_text("mine")
 
     def run(output: str) -> int:
         return flow(root / "videos", "-o", root / output, *CHEAP, "--frames", "--overwrite", *options.split())
@@ -242,27 +341,74 @@ def test_any_sequence_of_edits_and_interruptions_ends_like_a_fresh_run(steps: li
             noise_video(root / "videos/c/a.mp4", value, seed=value)
         elif step == "options":
             options = value
-        elif step == "delete" and (files := sorted(root.glob("out/c/[ab]/*"))):
-            files[value % len(files)].unlink()
+        elif step == "delete" and (paths := sorted(root.glob("out/c/[ab]/[di]*"))):
+            paths[value % len(paths)].unlink()
         elif step == "run":
             assert run("out") == 0
-        elif step == "interrupt":
-            calls = iter(range(value))
-
-            def compute(self, frames, calls=calls, compute=CpuEstimator.__call__):
-                if next(calls, None) is None:
-                    raise Interruption
-                return compute(self, frames)
-
-            with pytest.MonkeyPatch.context() as patch:
-                patch.setattr(CpuEstimator, "__call__", compute)
-                try:
-                    run("out")
-                except Interruption:
-                    continue
+        elif step.startswith("interrupt"):
+            target = (CpuEstimator, "__call__") if step == "interrupt" else (files, "replace_file")
+            with pytest.MonkeyPatch.context() as patch, suppress(Interruption):
+                patch.setattr(*target, interrupted_after(value, getattr(*target)))
+                run("out")
 
     assert run("out") == run("fresh") == 0
-    assert contents(root / "out") == contents(root / "fresh")
+    assert contents(root / "out").items() >= (contents(root / "fresh") | {"c/a/notes.txt": b"mine"}).items()
+    # Whatever else is left, such as another offset, is recorded and belongs to the same frames.
+    for folder in root.glob("out/c/[ab]"):
+        records = read_records(folder)
+        assert len({(record.digest, record.info) for record in records.values()}) == 1
+        assert contents(folder).keys() <= {"notes.txt"}.union(*(record.files for record in records.values()))
+
+
+def interrupted_after(num_calls: int, function: Callable) -> Callable:
+    calls = iter(range(num_calls))
+
+    def wrapper(*arguments):
+        if next(calls, None) is None:
+            raise Interruption
+        return function(*arguments)
+
+    return wrapper
+
+
+@pytest.mark.parametrize("file_format", ["jpg", pytest.param("npy", marks=pytest.mark.slow)])
+def test_motion_is_not_computed_again_after_an_interrupted_move(file_format: str) -> None:
+    words = (noise_video("a.mp4"), *CHEAP, "--frames", "--format", file_format, "-o")
+    Path("out/a").mkdir(parents=True)
+    with pytest.MonkeyPatch.context() as patch, pytest.raises(Interruption):
+        patch.setattr(files, "replace_file", interrupted_after(2, files.replace_file))
+        flow(*words, "out")
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(CpuEstimator, "__call__", None)
+        assert flow(*words, "out") == 0
+    assert len(contents("out")) == {"jpg": 4 + 3, "npy": 4 + 1}[file_format]
+
+
+@pytest.mark.slow
+def test_processes_share_a_folder_and_take_over_from_a_killed_one() -> None:
+    for number in range(5):
+        texture_video(f"videos/{number}.mp4", 300 + number)
+    words = ["videos", "--method", "dis", "--frames", "--threads", "1", "-o"]
+
+    def start() -> subprocess.Popen:
+        command = [sys.executable, "-m", "flowdistill", "flow", *words, "out"]
+        return subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
+
+    with start() as victim:
+        try:
+            wait_until(lambda: any(file.stat().st_size for file in Path("out").glob(".0.part/*/*.pairs")), 300)
+            psutil.Process(victim.pid).suspend()
+            survivors = [start(), start()]
+            wait_until(lambda: len(list(Path("out").glob("[1-4]"))) == 4, 600)
+            assert not Path("out/0").exists() and all(process.poll() is None for process in survivors)
+        finally:
+            victim.kill()
+    outputs = [process.communicate(timeout=300)[0] for process in survivors]
+
+    assert [process.returncode for process in survivors] == [0, 0], outputs
+    assert sum(int(re.search(r"(\d+) videos? written", output)[1]) for output in outputs) == 5
+    assert main(["flow", *words, "fresh"]) == 0
+    assert contents("out") == contents("fresh")
 
 
 @pytest.mark.slow
@@ -270,7 +416,7 @@ def test_any_sequence_of_edits_and_interruptions_ends_like_a_fresh_run(steps: li
 def test_a_killed_run_resumes_within_a_video(file_format: str, monkeypatch: pytest.MonkeyPatch) -> None:
     words = [str(texture_video("long.mp4", 600)), "--method", "dis", "--format", file_format, "-o"]
     with subprocess.Popen([sys.executable, "-m", "flowdistill", "flow", *words, "out", "--threads", "1"]) as process:
-        wait_until(lambda: any(file.stat().st_size > 20 for file in Path("out").glob(".long.part/*.pairs")), 300)
+        wait_until(lambda: any(file.stat().st_size > 20 for file in Path("out").glob(".long.part/*/*.pairs")), 300)
         process.kill()
     assert not Path("out/long").exists()
     assert flow(*words, "fresh") == 0
@@ -320,7 +466,9 @@ def test_shards_survive_an_export_and_an_import(offset: int) -> None:
     expected = stored_motion(motion)
 
     assert flow(motion.parent, "-o", "arrays", "--format", "npy") == 0
-    np.testing.assert_array_equal(np.load("arrays/jump/a/flow.npy"), expected[:-offset] if offset > 0 else expected[2:])
+    np.testing.assert_array_equal(
+        np.load(next(Path("arrays/jump/a").glob("flow*"))), expected[:-offset] if offset > 0 else expected[2:]
+    )
     assert flow(motion, "-o", "out", "--method", "tvl1") == flow(layout.frames("d", "f", "000"), "-o", "out") == 2
     assert flow(motion, "-o", "out", "--frames") == 0
     assert flow(video, "-o", "direct", "--method", "farneback", "--frame-offset", str(offset), "--frames") == 0
@@ -334,10 +482,56 @@ def test_shards_survive_an_export_and_an_import(offset: int) -> None:
         spec = motion_spec(
             method="precomputed", frame_offset=frame_offset, bound=12.0, parameters={"written_bound": 12}
         )
-        pack_motion(spec, frames, Path("list.json"), imported.motion("d", "f", name, "000"), 1)
+        with pytest.raises(UserError, match="frame_offset") if (name, offset) == ("wrong", 1) else nullcontext():
+            pack_motion(spec, frames, Path("list.json"), imported.motion("d", "f", name, "000"), 1)
     assert np.abs(stored_motion(imported.motion("d", "f", "right", "000")) - expected).mean() < 0.1
-    # File names without a step do not identify the frame offset, because other tools use them for any offset.
     assert offset == 1 or Shard(imported.motion("d", "f", "wrong", "000")).rejected
+
+
+@pytest.mark.slow
+def test_an_export_accounts_for_every_video_of_the_dataset() -> None:
+    for seed, name in enumerate(["train/x/a", "train/x/b", "train/x/c", "train/x/d", "validation/x/held_out"]):
+        noise_video(f"videos/{name}.mp4", 8, seed)
+    Path("videos/train/x/broken.mp4").write_text("<html>")
+    layout = Layout(Path("output"))
+    dataset = DatasetConfig(format="folder", videos=["videos"], num_shards=2, min_short_side=16)
+    build_manifest(ManifestSpec(name="d", dataset=dataset), layout.manifest_folder("d"), 1)
+
+    # The second shard has not been computed.
+    listed = read_shard_list(layout.shard_list("d", "000"))
+    frames = frame_shard(layout, {video["id"]: Path(video["path"]) for video in listed})
+    spec = motion_spec(method="frame_difference", training_videos_only=True)
+    extract_motion(spec, frames, layout.motion("d", "f", "m", "000"), 1, eval_only=eval_only(listed))
+    assert flow("output/motion/d/f/m", "-o", "out") == 1
+
+    written = {path.name for path in Path("out").glob("[!.]*/x/*")}
+    assert 0 < len(written) < 4 and reported("failed") == {*"abcd", "held_out", "broken"} - written
+
+
+@pytest.mark.slow
+def test_the_workflow_stops_if_its_settings_contradict_the_record() -> None:
+    texture_video("videos/jump/a.mp4", 9)
+    assert flow("videos", "-o", "out", "--method", "dis", "--frames", "--bound", "8", "--fps", "15") == 0
+    # The record moves with its folder.
+    Path("out/jump").rename("out/leap")
+    layout = Layout(Path("output"))
+
+    def build(fps: float) -> None:
+        dataset = DatasetConfig(format="rawframes", videos=["out"], fps=fps, num_shards=1)
+        build_manifest(ManifestSpec(name="d", dataset=dataset), layout.manifest_folder("d"), 1)
+
+    def pack(written_bound: float) -> None:
+        spec = motion_spec(method="precomputed", parameters={"written_bound": written_bound})
+        frames = frame_shard(layout, {"leap/a": Path("out/leap/a")})
+        pack_motion(spec, frames, layout.shard_list("d", "000"), layout.motion("d", "f", "m", "000"), 1)
+
+    with pytest.raises(UserError, match=r"datasets\.d\.fps.*15 fps"):
+        build(25)
+    build(15)
+    with pytest.raises(UserError, match=r"written_bound is 20.*bound 8"):
+        pack(20)
+    pack(8)
+    assert np.median(stored_motion(layout.motion("d", "f", "m", "000"))[:, 0]) == pytest.approx(SHIFT, abs=0.3)
 
 
 def write_frames(folder: str, frames: np.ndarray) -> None:
@@ -365,12 +559,11 @@ def test_folders_of_frames_are_videos() -> None:
     assert flow("frames/jump/a.1", "-o", "other", "--fps", "5") == 2
 
 
-def test_overwriting_deletes_neither_the_input_nor_anything_behind_a_link() -> None:
+def test_overwriting_replaces_nothing_behind_a_link() -> None:
     noise_video("videos/jump/a.mp4")
     assert flow("videos", "-o", "theirs", "--frames", *CHEAP) == 0
     before = contents("theirs")
     Path("mine").mkdir()
     Path("mine/jump").symlink_to("../theirs/jump")
-    assert flow("videos", "-o", "mine", "--overwrite", *CHEAP) == 2
-    assert flow("theirs", "-o", "theirs", "--overwrite", *CHEAP) == 2
+    assert flow("videos", "-o", "mine", "--overwrite", "--bound", "9", *CHEAP) == 2
     assert contents("theirs") == before

@@ -1,5 +1,6 @@
 import re
 import shutil
+import tempfile
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -10,6 +11,8 @@ import pyarrow.parquet as pq
 import pytest
 import simplejpeg
 import torch
+from hypothesis import given
+from hypothesis import strategies as st
 from packed_set import PackedSet, tiny_teacher, tiny_training
 from rawframes import denseflow_bytes, write_raw_frames
 
@@ -22,9 +25,10 @@ from pipeline_lib.motion.precomputed import pack_motion, read_flow, resized_flow
 from pipeline_lib.motion.quantize import Quantization, decode_image
 from pipeline_lib.training.train import train
 from pipeline_lib.utils.errors import UserError
-from pipeline_lib.video.content import frames_digest, read_frame_folder
+from pipeline_lib.video.content import file_identity, frames_digest, read_frame_folder
 from pipeline_lib.video.decode import DecodingError
 from pipeline_lib.video.extract_frames import extract_frames, extract_video
+from pipeline_lib.video.flow_folders import flow_digest, flow_images
 from pipeline_lib.video.probe import probe_file
 from pipeline_lib.video.shards import Shard
 
@@ -166,12 +170,10 @@ def cut(folder: Path) -> None:
 
 PROBLEMS: dict[str, tuple[Callable[[Path], None], str]] = {
     "gap in the frames": (remove("img_00005.jpg"), r"missing frames: .*\b5\b"),
-    "y without x": (remove("flow_x_00011.jpg"), "missing flow: .*flow_y_00011.jpg"),
     "different frame size": (enlarge("img_00007.jpg"), "unequal sizes: .*img_00007.jpg.*96×70.*img_00001.jpg.*96×64"),
-    "different flow size": (enlarge("flow_y_00002.jpg"), "unequal sizes: .*flow_y_00002.jpg.*96×70"),
     "duplicate number": (enlarge("img_5.jpg"), "unnumbered images: .*img_00005.jpg.*img_5.jpg"),
+    "two sequences": (enlarge("mask_00013.jpg"), "unequal names: .*img_00001.jpg.*mask_00013.jpg"),
     "unrelated image": (enlarge("cover.jpg"), "unnumbered images: .*cover.jpg"),
-    "frames numbered from 0": (enlarge("img_00000.jpg"), "unmatched flow: .*flow_x_00001.jpg"),
 }
 
 
@@ -181,6 +183,54 @@ def test_an_inconsistent_folder_is_rejected_with_a_reason(one, case):
     change, pattern = PROBLEMS[case]
     change(one)
     assert re.match(pattern, probe_file(one, decode=True).problem)
+
+
+def touch(folder: Path, template: str, numbers: range) -> list[Path]:
+    paths = [folder / template.format(number) for number in numbers]
+    for path in paths:
+        path.parent.mkdir(exist_ok=True)
+        path.touch()
+    return paths
+
+
+@given(
+    # MMAction2, JHMDB, PySlowFast's AVA and Something-Something, Charades, TSN, and numbers without padding.
+    st.sampled_from(
+        ["img_{:05}.jpg", "{:05}.png", "-5KQ66BBWC4_{:06}.jpg", "7_{:06}.jpg", "001YG-{:06}.jpg", "{}.JPG"]
+    ),
+    st.sampled_from(["flow_{}_{{:05}}.jpg", "{}_{{:05}}.jpg"]),
+    st.integers(0, 1),
+    st.integers(0, 1),
+)
+def test_frames_and_flow_are_paired_in_order_however_they_are_numbered(frame_name, flow_name, first_frame, first_flow):
+    with tempfile.TemporaryDirectory() as name:
+        folder = Path(name)
+        frames = touch(folder, frame_name, range(first_frame, first_frame + 11))
+        identity = file_identity(folder), frames_digest(folder)
+        x, y = (touch(folder, flow_name.format(axis), range(first_flow, first_flow + 10)) for axis in "xy")
+        x2, y2 = (touch(folder, f"flow_{axis}_p2_{{:05}}.jpg", range(9)) for axis in "xy")
+        touch(folder, "._img_{:05}.jpg", range(2))
+
+        assert flow_images(folder, 1, first_frame) == list(zip(x, y, strict=True))
+        assert flow_images(folder, 2, first_frame) == list(zip(x2, y2, strict=True))
+        # Damaged flow matters only to those who read it.
+        before = flow_digest(folder)
+        x[4].unlink()
+        assert flow_digest(folder) != before
+        with pytest.raises(ValueError, match="missing flow"):
+            flow_images(folder, 1, first_frame)
+        assert read_frame_folder(folder) == (frames, first_frame, "")
+        assert (file_identity(folder), frames_digest(folder)) == identity
+
+
+@pytest.mark.parametrize("num_bytes", [0, 400])
+def test_a_truncated_flow_image_is_not_read(tmp_path, num_bytes):
+    image = tmp_path / "flow_x_00000.jpg"
+    image.write_bytes(
+        cv2.imencode(".jpg", np.random.default_rng(0).integers(0, 256, (32, 32), np.uint8))[1][:num_bytes]
+    )
+    with pytest.raises(Exception, match="undecodable: flow_x_00000"):
+        read_flow([image, image], 20.0)
 
 
 @pytest.mark.media
@@ -208,11 +258,10 @@ def test_other_layouts_and_rates(one, tmp_path):
         kind, number = file.stem.rsplit("_", 1)
         target = {"img": old / f"image_{number}.jpg", "flow_x": old / "u" / f"{number}.jpg"}
         shutil.copy(file, target.get(kind, old / "v" / f"{number}.jpg"))
-    actual = read_frame_folder(old)
-    assert (len(actual.frames), len(actual.flow_x), len(actual.flow_y), actual.problem) == (12, 11, 11, "")
-    before = frames_digest(old)
+    assert (len(read_frame_folder(old).frames), len(flow_images(old, 1, 1))) == (12, 11)
+    before = flow_digest(old)
     (old / "v" / "00002.jpg").write_bytes(b"other")
-    assert frames_digest(old) != before
+    assert flow_digest(old) != before
     # At half the frame rate, every second image is taken and re-encoded.
     frames = FrameFormat(fps=12.5)
     spec = FramesSpec(dataset=NAME, frame_format=FORMAT, frames=frames, on_decode_error="reject")
