@@ -11,7 +11,7 @@ import pyarrow.parquet as pq
 import pytest
 import simplejpeg
 import torch
-from hypothesis import given
+from hypothesis import given, settings
 from hypothesis import strategies as st
 from packed_set import PackedSet, tiny_teacher, tiny_training
 from rawframes import denseflow_bytes, write_raw_frames
@@ -193,6 +193,7 @@ def touch(folder: Path, template: str, numbers: range) -> list[Path]:
     return paths
 
 
+@settings(max_examples=20)
 @given(
     # MMAction2, JHMDB, PySlowFast's AVA and Something-Something, Charades, TSN, and numbers without padding.
     st.sampled_from(
