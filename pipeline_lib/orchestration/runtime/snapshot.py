@@ -25,7 +25,7 @@ from pipeline_lib.artifacts.plugin_files import (
     source_files,
 )
 from pipeline_lib.artifacts.provenance import COMMIT_FILE, project_commit
-from pipeline_lib.config.merge import Sources
+from pipeline_lib.config.merge import Sources, SweepPoint
 from pipeline_lib.config.registry import SOURCES
 from pipeline_lib.orchestration.load_config import CONFIGURATION_FILE, validate
 from pipeline_lib.orchestration.plan import Plan
@@ -49,7 +49,7 @@ def take_snapshot(plan: Plan, project: Path, invocation_id: str) -> Path:
     (folder / "code.txt").write_text(code.name, encoding="utf-8")
     _copy_plugins(folder)
 
-    stored = {"values": plan.sources.values, "base": str(plan.base)}
+    stored = {"values": plan.sources.values, "sweep_points": plan.sources.sweep_points, "base": str(plan.base)}
     (folder / "config.json").write_text(json.dumps(stored, default=str), encoding="utf-8")
     return folder
 
@@ -62,7 +62,8 @@ def code_folder(folder: Path) -> Path:
 def load_snapshot_plan(folder: Path) -> Plan:
     """Rebuild the plan that ``take_snapshot`` has stored in ``folder``."""
     stored = json.loads((folder / "config.json").read_bytes())
-    sources = Sources(stored["values"])
+    sweep_points = {name: SweepPoint(*point) for name, point in stored["sweep_points"].items()}
+    sources = Sources(stored["values"], sweep_points=sweep_points)
     configuration = validate(sources, Path(stored["base"]))
     return Plan(configuration, sources, code_folder(folder) / CONFIGURATION_FILE)
 

@@ -20,12 +20,13 @@ from pipeline_lib.utils.errors import UserError
 def test_a_node_builds_the_planned_jobs_after_an_edit(repository: Path, tmp_path: Path) -> None:
     overlay = tmp_path / "my.yaml"
     overlay.write_text(f"output: {tmp_path}/output\ntrial: true\nrecipes: {{demo_rgb: {{dropout: 0.25}}}}")
-    plan = load_plan(repository, [overlay], requested=["d3d_demo"])
+    sweep = {"extends": "d3d_demo", "sweep": {"objective.distill_weight": [1, 10]}}
+    plan = load_plan(repository, [overlay], {"experiments": {"by_weight": sweep}}, requested=["d3d_demo"])
     folder = take_snapshot(plan, repository, "first")
     overlay.unlink()
 
     planned, on_node = Reruns(plan), Reruns(load_snapshot_plan(folder))
-    for name in planned.closure(["report/d3d_demo.html"]):
+    for name in planned.closure(["report/by_weight.html"]):
         assert on_node.arguments(name, "run-first", 1) == planned.arguments(name, "run-first", 1)
 
     # The next run reuses the code snapshot, and repairs it.
