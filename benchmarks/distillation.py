@@ -25,13 +25,13 @@ import pandas as pd
 from common import machine
 from matplotlib.figure import Figure
 
-from flowdistill.workflow.status import stale_warning
 from flowdistill.workflow.terminal import run_workflow
 from pipeline_lib.artifacts.atomic import write_bytes, write_json
 from pipeline_lib.artifacts.stage import read_sidecar
 from pipeline_lib.artifacts.tables import read_table
 from pipeline_lib.orchestration.plan import Plan, load_plan
 from pipeline_lib.orchestration.reruns import Reruns
+from pipeline_lib.orchestration.status import stale_warning
 from pipeline_lib.report.collect import Report, collect
 from pipeline_lib.report.plotting import COLORS, save_figure, styled
 from pipeline_lib.report.results import Result, signed

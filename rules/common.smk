@@ -7,7 +7,6 @@ never trigger a rerun.
 """
 
 import re
-import tempfile
 from itertools import chain
 from pathlib import Path
 
@@ -21,7 +20,7 @@ from pipeline_lib.utils.errors import UserError, nearest
 FLAGS = INVOCATION.flags
 LAYOUT = PLAN.layout
 RERUNS = INVOCATION.reruns
-SCRATCH = tempfile.TemporaryDirectory()
+SCRATCH = INVOCATION.scratch
 
 
 def one_of(names):
@@ -42,7 +41,7 @@ wildcard_constraints:
     shard=r"\d+",
     split=r"\d+",
     seed=r"\d+",
-    token=r"(run|force|done)-[^/]+",
+    token=r"(run|force)-[^/]+" if INVOCATION.hides_finished_jobs else r"(run|force|done)-[^/]+",
 
 
 # Jobs
@@ -127,7 +126,7 @@ def restore_arguments(wildcards):
 
 def wait_for_manifests(names):
     """Postpone planning these artifacts until their manifests are built, which reveals the shards that have changed."""
-    if FLAGS.is_partial:
+    if FLAGS.is_partial or FLAGS.acts_on_results:
         return []
     for manifest in dict.fromkeys(manifest for name in names for manifest in RERUNS.manifests(name)):
         if RERUNS.decide(manifest).action == "run":
@@ -147,7 +146,12 @@ def request(paths):
     def tokens(wildcards):
         return INVOCATION.request(paths(wildcards))
 
-    return [manifests, ancient(tokens)]
+    def reported_files(wildcards):
+        if FLAGS.action != "report":
+            return []
+        return [report(str(path), category="Results") for path in paths(wildcards)]
+
+    return [manifests, ancient(tokens), reported_files]
 
 
 def check_target_data(name):
@@ -217,7 +221,7 @@ def file_inputs(wildcards):
         # token, so Snakemake runs the rule `file` to update that time, followed by the user's rules that read the file.
         return RERUNS.request(paths)
     # Snakemake remakes an existing output only if an input is newer, and never while a checkpoint is pending.
-    return [SCRATCH.name, Path(SCRATCH.name, wildcards.file)]
+    return [SCRATCH, SCRATCH / wildcards.file]
 
 
 def target_names(plan):

@@ -38,7 +38,7 @@ rule update_file:
     input:
         request(requested_file),
     output:
-        touch(Path(SCRATCH.name, "{file}")),
+        touch(SCRATCH / "{file}"),
     message:
         "Ran the jobs behind {wildcards.file}."
 

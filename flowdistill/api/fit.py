@@ -25,7 +25,7 @@ from flowdistill.fitting.history import activate, current_model, stale_export_wa
 from flowdistill.fitting.report import HELD_OUT, next_commands, results_text
 from flowdistill.fitting.result import DataWarning, FitResult
 from flowdistill.fitting.run_state import RunState, locked
-from flowdistill.fitting.status import FitStatus, write_status
+from flowdistill.fitting.status import write_fit_status
 from flowdistill.fitting.train import train, training_key, with_encoders
 from flowdistill.labels.scan import Kind, read_dataset, with_edits
 from flowdistill.labels.source import LabelSource
@@ -162,7 +162,7 @@ def fit(
         if dry_run:
             if not sources.is_new:
                 show(f"This was a dry run, so {name} keeps its previous labels and options.")
-            write_status(run, FitStatus("finished"))
+            write_fit_status(run, "finished")
             return FitResult(run, warnings=problems, rejected=_rejected(spec))
 
         check_not_in_use(run / HELD_OUT)
@@ -193,14 +193,14 @@ def _print(text: str) -> None:
 def _running(run: Path) -> Iterator[None]:
     """Lock a run for the duration of a fit. Record any failure in the status file, and delete unused manifests."""
     with locked(run):
-        write_status(run, FitStatus("checking"))
+        write_fit_status(run, "checking")
         try:
             yield
         except KeyboardInterrupt:
-            write_status(run, FitStatus("interrupted"))
+            write_fit_status(run, "interrupted")
             raise
         except Exception as error:
-            write_status(run, FitStatus("failed", message=str(error) or type(error).__name__))
+            write_fit_status(run, "failed", str(error) or type(error).__name__)
             raise
         finally:
             state = RunState.read(run)
@@ -264,7 +264,7 @@ def _train_and_publish(
     """Train on the cached features and make the result the run's current model. ``name`` is the path for messages."""
     run = spec.run
     previous = _current_results(run)
-    write_status(run, FitStatus("training"))
+    write_fit_status(run, "training")
     try:
         weights = train(spec, sources.extension, reuse=not force)
     except TooFewLabels as error:
@@ -273,14 +273,14 @@ def _train_and_publish(
             needs += " The run keeps its previous labels and model."
         else:
             sources.commit(RunState(spec=spec))
-        write_status(run, FitStatus("needs_labels", message=needs))
+        write_fit_status(run, "needs_labels", needs)
         show(f"No new model yet: {needs}\nNext: {shell_command(['flowdistill', 'review', str(name)])}")
         return FitResult(run, needs=needs)
 
     key = training_key(spec, sources.extension)
     sources.commit(RunState(spec=spec, training_key=key, model=file_digest(weights)))
     activate(name, weights)
-    write_status(run, FitStatus("finished"))
+    write_fit_status(run, "finished")
 
     results = read_results(weights)
     show(results_text(results, previous))

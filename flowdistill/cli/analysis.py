@@ -340,7 +340,7 @@ def plot(
     config: common.ResultOptions,
 ) -> None:
     """Save a plot of a target's report. If it has several figures, the files are numbered."""
-    from flowdistill.workflow.status import stale_warning
+    from pipeline_lib.orchestration.status import stale_warning
     from pipeline_lib.report.build import PLOTS
     from pipeline_lib.report.collect import collect
     from pipeline_lib.report.plotting import save_figure

@@ -24,9 +24,9 @@ from flowdistill.inference.stream_log import append_results
 from flowdistill.inference.video import without_secrets
 from pipeline_lib.artifacts.atomic import atomic_path, write_bytes
 from pipeline_lib.artifacts.checksums import digest
+from pipeline_lib.artifacts.job_status import JobStatus, publish, start_job
 from pipeline_lib.artifacts.journal import part_folder
 from pipeline_lib.artifacts.locks import artifact_lock
-from pipeline_lib.artifacts.progress import publish
 from pipeline_lib.datasets.annotation_files import read_lines
 from pipeline_lib.datasets.matching import UNKNOWN_FILES, VIDEO_SUFFIXES, FileIndex, unknown_files
 from pipeline_lib.utils.cpu import cores
@@ -365,7 +365,7 @@ def run_shard(shard: str, log: Path, threads: int) -> None:
     """
     batch = Batch(Path.cwd())
     job = ShardJob.model_validate_json((batch.folder / _JOB_FILE).read_bytes())
-    publish(job=f"shard {int(shard)}", log=str(log.absolute()))
+    start_job(JobStatus(f"shard {int(shard)}", log=str(log.absolute())))
     os.chdir(job.directory)
 
     start = time.monotonic()

@@ -6,16 +6,12 @@ import os
 import shlex
 from dataclasses import asdict, replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Literal
+from typing import Annotated, Literal
 
 from typer import Argument, Context, Option
 
 from flowdistill.cli import common
-from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.utils.errors import UserError
-
-if TYPE_CHECKING:
-    from pipeline_lib.orchestration.plan import Plan
 
 logger = logging.getLogger(__name__)
 
@@ -40,11 +36,12 @@ def run(
     --set KEY=VALUE    Override one setting. Can be repeated.
     --profile NAME     Submit the jobs to a cluster, as in --profile slurm.
     --forcerun RULE    Recompute a stage even if it is up to date.
+    --touch            Keep the results after a code edit that does not affect them.
     """
-    from flowdistill.workflow.terminal import run_workflow, runs_jobs
+    from flowdistill.workflow.terminal import run_workflow
     from pipeline_lib.orchestration.load_config import find_project
     from pipeline_lib.orchestration.plan import load_plan
-    from pipeline_lib.orchestration.runtime.flags import combine_list_options
+    from pipeline_lib.orchestration.runtime.flags import combine_list_options, read_flags
 
     if {"-h", "--help"} & set(options or ()):
         print(context.get_help())
@@ -65,15 +62,19 @@ def run(
     forwarded = combine_list_options(forwarded)
     if files:
         forwarded += ["--configfile", *map(str, files)]
+    if parsed.directory:
+        # The commands that the workflow suggests have to work from the user's folder.
+        forwarded += ["--directory", str(Path.cwd())]
     if changes:
         forwarded += ["--config", *map("=".join, changes.items())]
     status = run_workflow(project, [target], forwarded)
 
     target = plan.selected if target == "report" else target
-    is_partial = not runs_jobs(forwarded) or {"--until", "--omit-from"} & set(forwarded)
-    if status == 0 and target in plan.report_names and not is_partial:
-        print()
-        _print_results(plan, target, plan.layout)
+    flags = read_flags(["snakemake", *forwarded])
+    if status == 0 and target in plan.report_names and flags.runs_jobs and not flags.is_partial:
+        from pipeline_lib.report.terminal import results_summary
+
+        print(f"\n{results_summary(plan.report(target), plan.layout)}")
     return status
 
 
@@ -112,9 +113,15 @@ def status(
     Without a target, it shows the targets of the latest run in the output folder.
     If you started that run in the current folder, its configuration is the default.
     """
-    from flowdistill.workflow.status import invocation_paths, quick_reruns, status_text, target_paths, workflow_status
     from pipeline_lib.orchestration.plan import load_plan
     from pipeline_lib.orchestration.runtime.invocations import latest_workflow
+    from pipeline_lib.orchestration.status import (
+        invocation_paths,
+        quick_reruns,
+        status_text,
+        target_paths,
+        workflow_status,
+    )
 
     layout = config.layout
     record = None if target else latest_workflow(layout)
@@ -262,17 +269,18 @@ def results(
     config: common.ResultOptions,
 ) -> None:
     """Print a target's results, or write them as CSV, JSON or LaTeX. There is a warning if they are stale."""
-    from flowdistill.workflow.status import stale_warning
     from pipeline_lib.artifacts.atomic import write_bytes
+    from pipeline_lib.orchestration.status import stale_warning
     from pipeline_lib.report.collect import collect
     from pipeline_lib.report.export import SUFFIXES, results_file
+    from pipeline_lib.report.terminal import results_summary
 
     target = config.plan.report_name(target)
     warning = stale_warning(config.plan_of_results, target)
     if output is None:
         if rows is not None:
             raise UserError("--rows requires --output, as in --output results.csv.")
-        _print_results(config.plan, target, config.layout, warning)
+        print(results_summary(config.plan.report(target), config.layout, warning))
         return
 
     common.check_output(output, SUFFIXES)
@@ -281,22 +289,3 @@ def results(
     print(f"Wrote {output}")
     if warning:
         logger.warning(warning)
-
-
-def _print_results(plan: "Plan", target: str, layout: Layout, warning: str = "") -> None:
-    from pipeline_lib.manifest.summarize import findings_text
-    from pipeline_lib.report.collect import collect
-    from pipeline_lib.report.paper_tables.build import paper_text, paper_views
-    from pipeline_lib.report.results_table import costs_text, differences_text, results_text
-    from pipeline_lib.report.training_inputs import training_inputs_text
-
-    report = collect(plan.report(target), layout.root)
-    page = layout.report(target)
-    tables = [*map(paper_text, paper_views(report)), results_text(report), differences_text(report.comparisons)]
-    if warning:
-        tables.insert(0, "The following results may be STALE: see the warning at the end.")
-    checks = [findings_text(dataset.findings, f"Data checks of {name}") for name, dataset in report.datasets.items()]
-    print("\n\n".join(filter(None, [*checks, training_inputs_text(report), *tables, costs_text(report)])))
-    print(f"\nReport: {page}" + ("" if page.is_file() else " (not yet written: `flowdistill run` writes it)"))
-    if warning:
-        print(f"\n{warning}")

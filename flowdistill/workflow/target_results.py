@@ -7,8 +7,8 @@ from typing import get_args
 
 import pandas as pd
 
-from flowdistill.workflow.status import stale_warning
 from pipeline_lib.orchestration.plan import load_plan
+from pipeline_lib.orchestration.status import stale_warning
 from pipeline_lib.report.collect import collect
 from pipeline_lib.report.export import Rows, results_frame
 from pipeline_lib.utils.errors import UserError

@@ -21,6 +21,7 @@ from pathlib import Path
 from typing import Literal, TypeAlias
 
 from pipeline_lib.artifacts.checksums import CorruptFileError, file_digest, read_checked_json
+from pipeline_lib.artifacts.code_choices import read_choices
 from pipeline_lib.artifacts.layout import (
     METRICS,
     RETRIEVAL,
@@ -191,6 +192,8 @@ class Chain:
             )
 
         facts += _describe_origin(first, record)
+        choices = [choice for path in paths for choice in read_choices(self.layout, self._name(path))]
+        facts += dict.fromkeys(choice.describe() for choice in choices)
         kinds = Counter((code_label(entry), _versions(entry)) for entry in records)
         for (code, versions), count in list(kinds.items())[1:]:
             facts.append(f"but {count} of the files were made by code {code} with {versions or 'unknown versions'}")

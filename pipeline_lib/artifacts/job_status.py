@@ -1,7 +1,8 @@
-"""Record what a job is doing for ``flowdistill status``, and pass its warnings on to the terminal of the workflow.
+"""Record what a job is doing. ``JobStatus`` is the only format in which progress passes from one process to another.
 
-A job's output goes to a log file that nobody reads unless the job fails. Each warning is therefore also written to a
-folder that Snakemake's main process watches, which works the same on one machine and on a cluster.
+A job writes its status beside its entry in the ledger, where ``flowdistill status`` finds it at any time. It writes a
+copy to the status folder of its invocation, so that a ``Monitor`` can follow thousands of jobs by listing one folder.
+This works the same on one machine and on a cluster.
 """
 
 import json
@@ -10,70 +11,216 @@ import os
 import secrets
 import shlex
 import socket
+import statistics
 import sys
-import threading
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections import defaultdict
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
-from dataclasses import asdict, dataclass, field, fields
+from dataclasses import asdict, dataclass, field, replace
+from datetime import timedelta
 from pathlib import Path
+from typing import Any, NamedTuple
 
 from pipeline_lib.artifacts.atomic import write_bytes
 from pipeline_lib.artifacts.layout import Layout
-from pipeline_lib.artifacts.progress import publish
 from pipeline_lib.utils.caches import PACKAGE_NAMES
 from pipeline_lib.utils.errors import UserError
+from pipeline_lib.utils.platforms import replace_file
 
 EXCLUDE_FROM_FINGERPRINT = True
 
-_WARNINGS_FOLDER = "FLOWDISTILL_WARNINGS_FOLDER"
+STATUS_FOLDER = "FLOWDISTILL_STATUS_FOLDER"
+"""The environment variable that names the status folder of the current invocation."""
+SILENCE_SECONDS = 600
+"""A running job that has not reported for this long may have died."""
+
 _MAX_WARNINGS = 10
-_POLL_SECONDS = 1.0
+
+
+def format_duration(seconds: float) -> str:
+    """Format a duration as ``H:MM:SS``, preceded by the number of days if there are any."""
+    return str(timedelta(seconds=round(seconds)))
 
 
 @dataclass(frozen=True)
 class JobStatus:
-    """The latest attempt to make an artifact, as the job has reported it.
+    """One attempt of a job, as the job has reported it. The defaults describe this process.
 
     Attributes:
+        job: The job's name. In the workflow, it is the path of its artifact below the output root.
         token: The name of the job's Snakemake output, which includes the ID of the invocation.
         log: The absolute path of the job's log, or "" if it has none.
         slurm_job: The ID of its SLURM job, or "".
         started: When the job started, in seconds since the epoch.
         updated: When it last reported.
+        phase: Which of its steps the job is in, if it has several.
         count: How many of ``total`` items it had finished then. ``unit`` names them, as in ``steps``.
         seconds_left: The job's estimate at that time.
+        note: Its latest measurements, such as the loss, or a remark on its outcome.
         outcome: ``done``, ``unchanged``, ``restored``, ``stopped`` or ``failed``; "" if it is running or was killed.
         seconds: How long it took, if it has an outcome.
+        is_auxiliary: Whether the process reports only warnings, as the other ranks of a distributed training do.
     """
 
-    token: str
-    log: str
-    host: str
-    pid: int
-    slurm_job: str
-    started: float
-    updated: float
+    job: str
+    token: str = ""
+    log: str = ""
+    host: str = field(default_factory=socket.gethostname)
+    pid: int = field(default_factory=os.getpid)
+    slurm_job: str = field(default_factory=lambda: os.environ.get("SLURM_JOB_ID", ""))
+    started: float = field(default_factory=time.time)
+    updated: float = field(default_factory=time.time)
+    phase: str = ""
     count: int = 0
     total: int = 0
     unit: str = ""
     seconds_left: float | None = None
+    note: str = ""
     outcome: str = ""
     seconds: float = 0.0
     warnings: list[str] = field(default_factory=list)
+    is_auxiliary: bool = False
+
+    @property
+    def has_succeeded(self) -> bool:
+        """Whether the job has ended with its result in place."""
+        return self.outcome in ("done", "unchanged", "restored")
+
+    @property
+    def silence(self) -> float:
+        """The seconds since the last report. It is never negative, even if the clock of the job's node is ahead."""
+        return max(0.0, time.time() - self.updated)
+
+    @property
+    def seconds_left_now(self) -> float | None:
+        """The job's estimate, less the time that has passed since it was made."""
+        return None if self.seconds_left is None else max(0.0, self.seconds_left - self.silence)
+
+    @property
+    def counter(self) -> str:
+        """The finished items, as in ``120/600 steps``, or "" if the job has not counted any yet."""
+        return f"{self.count:,}/{self.total:,} {self.unit}" if self.total else ""
+
+    def describe(self) -> str:
+        """Describe the progress of a running job, as in ``120/600 steps, 0:01:20 left, loss 1.31``."""
+        parts = [self.counter or "starting"]
+        if self.silence > SILENCE_SECONDS:
+            parts.append(f"no progress reported for {format_duration(self.silence)}")
+        elif self.seconds_left_now is not None:
+            parts.append(f"{format_duration(self.seconds_left_now)} left")
+        if self.note:
+            parts.append(self.note)
+        return ", ".join(parts)
 
 
-def read_job_status(layout: Layout, name: str) -> JobStatus | None:
-    """Read the status of the latest job that made an artifact, or return None if no job has left one."""
+def read_status(path: Path) -> JobStatus | None:
+    """Read a status file, or return None if it is missing or unreadable."""
     try:
-        values = json.loads(layout.job_status(name).read_bytes())
-        return JobStatus(**{entry.name: values[entry.name] for entry in fields(JobStatus) if entry.name in values})
+        return JobStatus(**json.loads(path.read_bytes()))
     except (OSError, ValueError, TypeError):
         return None
 
 
+def write_status(path: Path, status: JobStatus) -> None:
+    """Replace a status file atomically. Errors are ignored, because a progress report must never fail a job."""
+    # Unlike a result, a status is rewritten every second and is not worth syncing to disk.
+    temporary = path.with_name(f".{path.name}.{secrets.token_hex(4)}.partial")
+    with suppress(OSError, UserError):
+        temporary.write_text(json.dumps(asdict(status)), encoding="utf-8")
+        replace_file(temporary, path)
+    with suppress(OSError):
+        temporary.unlink(missing_ok=True)
+
+
+def read_job_status(layout: Layout, name: str) -> JobStatus | None:
+    """Read the status of the latest job that made an artifact, or return None if no job has left one."""
+    return read_status(layout.job_status(name))
+
+
+class TimeLeft(NamedTuple):
+    """An estimate for several jobs.
+
+    Attributes:
+        seconds: The time until the jobs of the measured groups have finished, or None if there are no such jobs.
+        unmeasured: The groups that are left out because none of their jobs has a timing yet.
+    """
+
+    seconds: float | None
+    unmeasured: list[str]
+
+
+def time_left(groups: Mapping[str, str], statuses: Mapping[str, JobStatus], num_parallel: int) -> TimeLeft:
+    """Estimate when several jobs will have finished.
+
+    A job without its own estimate is assumed to take as long as the average job of its group.
+
+    Args:
+        groups: The group of each job, such as its rule, by the job's name.
+        statuses: The status of each job that is running or has succeeded. All other jobs are waiting.
+        num_parallel: How many jobs run at a time.
+    """
+    durations = defaultdict(list)
+    for name, group in groups.items():
+        status = statuses.get(name)
+        if status and status.outcome == "done":
+            durations[group].append(status.seconds)
+        elif status and not status.outcome and status.seconds_left is not None:
+            durations[group].append(status.updated - status.started + status.seconds_left)
+    mean_durations = {group: statistics.fmean(seconds) for group, seconds in durations.items()}
+
+    remaining = []
+    unmeasured = []
+    for name, group in groups.items():
+        status = statuses.get(name)
+        if status and status.has_succeeded:
+            continue
+        if status and status.seconds_left_now is not None:
+            remaining.append(status.seconds_left_now)
+        elif group in mean_durations:
+            elapsed = time.time() - status.started if status else 0.0
+            remaining.append(max(0.0, mean_durations[group] - elapsed))
+        elif group not in unmeasured:
+            unmeasured.append(group)
+
+    # More workers cannot shorten the longest job.
+    seconds = max(*remaining, sum(remaining) / num_parallel) if remaining else None
+    return TimeLeft(seconds, unmeasured)
+
+
+# The job of this process
+
+
+@dataclass
+class _Reporter:
+    status: JobStatus | None = None
+    files: list[Path] = field(default_factory=list)
+
+
+_REPORTER = _Reporter()
+
+
+def start_job(status: JobStatus, status_file: Path | None = None) -> None:
+    """Start reporting this process's job to the status folder of its invocation, if any, and to ``status_file``."""
+    _REPORTER.status = status
+    _REPORTER.files = [status_file.absolute()] if status_file else []
+    if STATUS_FOLDER in os.environ:
+        _REPORTER.files.append(Path(os.environ[STATUS_FOLDER], f"{secrets.token_hex(8)}.json"))
+    publish()
+
+
+def publish(**changes: Any) -> None:
+    """Update fields of the ``JobStatus`` of this process's job, if it has one. An ``outcome`` ends the job."""
+    if _REPORTER.status is None:
+        return
+    status = replace(_REPORTER.status, **changes, updated=time.time())
+    _REPORTER.status = None if status.outcome else status
+    for path in _REPORTER.files:
+        write_status(path, status)
+
+
 def announce_job(layout: Layout, name: str, token: str, log: str, debug_arguments: Sequence[str]) -> None:
-    """Start the status file of this process's job, and write a script that repeats the job in a terminal.
+    """Start reporting a job of the workflow, and write a script that repeats the job in a terminal.
 
     Args:
         layout: The output root.
@@ -91,31 +238,19 @@ def announce_job(layout: Layout, name: str, token: str, log: str, debug_argument
     # If the disk is full or read-only, the job fails with a better message once it writes its result.
     with suppress(OSError, UserError):
         write_bytes(layout.debug_script(name), os.fsencode(script))
-
-    publish(
-        layout.job_status(name).absolute(),
-        job=name,
-        token=token,
-        log=log and str(Path(log).absolute()),
-        host=socket.gethostname(),
-        pid=os.getpid(),
-        slurm_job=os.environ.get("SLURM_JOB_ID", ""),
-        started=time.time(),
-    )
+    start_job(JobStatus(name, token, log and str(Path(log).absolute())), layout.job_status(name))
 
 
 def mark_stopped(layout: Layout, name: str, token: str) -> None:
     """Record that the user has interrupted the job of this ``token``, unless it has reported an outcome itself."""
     status = read_job_status(layout, name)
     if status and status.token == token and not status.outcome:
-        with suppress(OSError, UserError):
-            write_bytes(layout.job_status(name), json.dumps(asdict(status) | {"outcome": "stopped"}).encode())
+        write_status(layout.job_status(name), replace(status, outcome="stopped"))
 
 
 class _WarningHandler(logging.Handler):
-    def __init__(self, label: str) -> None:
+    def __init__(self) -> None:
         super().__init__(logging.WARNING)
-        self.label = label
         self.messages: list[str] = []
 
     def emit(self, record: logging.LogRecord) -> None:
@@ -132,23 +267,24 @@ class _WarningHandler(logging.Handler):
             return
         self.messages.append(message if len(self.messages) < _MAX_WARNINGS else "The job's log has more warnings.")
         publish(warnings=self.messages)
-        if _WARNINGS_FOLDER in os.environ:
-            path = Path(os.environ[_WARNINGS_FOLDER], f"{time.time_ns()}-{secrets.token_hex(4)}.json")
-            with suppress(OSError, UserError):
-                write_bytes(path, json.dumps([self.label, self.messages[-1]]).encode())
 
 
 @contextmanager
 def collected_warnings(label: str) -> Iterator[list[str]]:
-    """Send the warnings of this process, including those of plug-ins and libraries, to ``relayed_warnings``.
+    """Add the warnings of this process, including those of plug-ins and libraries, to the status of its job.
+
+    Nobody reads a job's log unless the job fails, so this is how its warnings reach the terminal.
 
     Args:
-        label: Names the job in the terminal.
+        label: Names the process in the terminal if it has not started a job.
 
     Yields:
         The list of the distinct warnings so far.
     """
-    handler = _WarningHandler(label)
+    is_auxiliary = _REPORTER.status is None
+    if is_auxiliary:
+        start_job(JobStatus(label, is_auxiliary=True))
+    handler = _WarningHandler()
     logging.getLogger().addHandler(handler)
     logging.captureWarnings(True)
     try:
@@ -156,39 +292,5 @@ def collected_warnings(label: str) -> Iterator[list[str]]:
     finally:
         logging.captureWarnings(False)
         logging.getLogger().removeHandler(handler)
-
-
-@contextmanager
-def relayed_warnings(folder: Path, log: Callable[[str], None]) -> Iterator[None]:
-    """Print the warnings of the jobs that start within this context, as they occur.
-
-    Args:
-        folder: A folder of this invocation that all nodes can write to.
-        log: Prints a line. If several jobs give the same warning, it is printed once.
-    """
-    printed = set()
-    has_ended = threading.Event()
-
-    def print_new_warnings() -> None:
-        for path in sorted(folder.glob("[0-9]*.json")):
-            with suppress(OSError, ValueError):
-                label, message = json.loads(path.read_bytes())
-                if message not in printed:
-                    printed.add(message)
-                    log(f"warning: {label}: {message}")
-                path.unlink()
-
-    def poll() -> None:
-        while not has_ended.wait(_POLL_SECONDS):
-            print_new_warnings()
-
-    os.environ[_WARNINGS_FOLDER] = str(folder.absolute())
-    thread = threading.Thread(target=poll, daemon=True)
-    thread.start()
-    try:
-        yield
-    finally:
-        has_ended.set()
-        thread.join()
-        del os.environ[_WARNINGS_FOLDER]
-        print_new_warnings()
+        if is_auxiliary:
+            publish(outcome="done")

@@ -1,20 +1,16 @@
-"""Report progress: a bar on a terminal, regular lines in a log, and status files for ``run`` and ``status``."""
+"""Report progress: a bar on a terminal, regular lines in a log, and the status of the job for other processes."""
 
-import json
 import logging
-import os
-import secrets
 import sys
-import threading
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from contextvars import ContextVar
-from pathlib import Path
 from typing import Any, Self
 
 from tqdm import tqdm
 
+from pipeline_lib.artifacts.job_status import format_duration, publish
 from pipeline_lib.utils.caches import PACKAGE_NAMES
 
 logger = logging.getLogger(__name__)
@@ -22,13 +18,7 @@ logger = logging.getLogger(__name__)
 EXCLUDE_FROM_FINGERPRINT = True
 
 LOG_INTERVAL_SECONDS = 10.0
-STATUS_FOLDER = "FLOWDISTILL_STATUS_FOLDER"
-"""The environment variable that names the folder in which jobs publish their status."""
-PLAN_FILE = "plan"
-"""The file in that folder that maps each artifact of the invocation to its rule."""
 
-_status: dict[str, Any] = {}
-_status_files: list[Path] = []
 _entered: list["Progress"] = []
 _is_hidden = ContextVar("is_hidden", default=False)
 
@@ -48,40 +38,6 @@ def log_to_stderr() -> None:
         package = logging.getLogger(name)
         package.setLevel(logging.INFO)
         package.addHandler(_HANDLER)
-
-
-def publish(status_file: Path | None = None, /, **fields: Any) -> None:
-    """Update this process's job status for the progress display, if there is one.
-
-    Args:
-        status_file: Another file that receives this job's status from now on. Give it together with ``job``.
-        **fields: The values to update. ``job`` starts a status and ``outcome`` ends it. Outside these two, a call does
-            nothing.
-    """
-    if "job" in fields:
-        _status.clear()
-        _status_files[:] = [status_file] if status_file else []
-        if STATUS_FOLDER in os.environ:
-            _status_files.append(Path(os.environ[STATUS_FOLDER], f"{secrets.token_hex(8)}.json"))
-    _status.update(fields, updated=time.time())
-    for path in _status_files:
-        _write_status(path, _status)
-    if "outcome" in fields:
-        _status_files.clear()
-
-
-def publish_plan(rules: dict[str, str]) -> None:
-    """Send the progress display, if there is one, the rule of each artifact that this invocation will make."""
-    if STATUS_FOLDER in os.environ:
-        _write_status(Path(os.environ[STATUS_FOLDER], PLAN_FILE), rules)
-
-
-def _write_status(path: Path, value: dict[str, Any]) -> None:
-    temporary = path.with_suffix(f".{threading.get_native_id()}.partial")
-    # The progress display may have exited and removed its folder, which must not fail the job.
-    with suppress(OSError):
-        temporary.write_text(json.dumps(value))
-        temporary.replace(path)
 
 
 @contextmanager
@@ -150,6 +106,11 @@ class Progress:
         done = self.count + self._fraction
         return (self.total - done) / self._rate if self._initial < done < self.total else None
 
+    @property
+    def status_fields(self) -> dict[str, Any]:
+        """The fields of a ``JobStatus`` that describe this progress."""
+        return {"count": self.count, "total": self.total, "unit": self.unit, "seconds_left": self.seconds_left}
+
     def _publish(self) -> None:
         if self._is_hidden:
             return
@@ -159,13 +120,13 @@ class Progress:
         if job is not self:
             job._fraction = self.count / max(self.total, 1)
             note = f"{self.label}: {self.count}/{self.total} {self.unit}"
-        publish(count=job.count, total=job.total, unit=job.unit, note=note, seconds_left=job.seconds_left)
+        publish(note=note, **job.status_fields)
 
     def _log(self) -> None:
         if self._is_hidden:
             return
         self._logged = time.monotonic()
-        left = "" if self.seconds_left is None else f", {self.seconds_left:.0f} s left"
+        left = "" if self.seconds_left is None else f", {format_duration(self.seconds_left)} left"
         note = f" | {self.note}" if self.note else ""
         logger.info(f"{self.label}: {self.count}/{self.total} {self.unit}, {self._rate:.2f} {self.unit}/s{left}{note}")
 

@@ -121,6 +121,14 @@ def make_record(
     }
 
 
+def with_equivalent_code(record: Record, code: Mapping[str, Any]) -> Record:
+    """Give a record the digest that it would have with other code, which the user has declared to be equivalent."""
+    if code == record["code"]:
+        return record
+    identity = {key: record[key] for key in ("stage", "parameters", "inputs")} | {"code": code}
+    return record | {"digest": digest(identity), "equivalent_code": code}
+
+
 def code_label(record: Record) -> str:
     """Describe an artifact's code, as in ``0.1.0 (3f2a9c1), stage version 1, edited: pipeline_lib.motion.raft``."""
     code = record.get("code")
@@ -128,7 +136,8 @@ def code_label(record: Record) -> str:
         return "unknown"
     commit = f" ({record['commit'][:7]})" if record.get("commit") else ""
     edits = f", edited: {', '.join(code['edits'])}" if code["edits"] else ""
-    return f"{record['version']}{commit}, stage version {code['version']}{edits}"
+    accepted = " (accepted with --touch)" if "equivalent_code" in record else ""
+    return f"{record['version']}{commit}, stage version {code['version']}{edits}{accepted}"
 
 
 def read_metadata(path: Path) -> dict[str, Any]:

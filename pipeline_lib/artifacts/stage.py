@@ -11,10 +11,11 @@ from pathlib import Path
 from typing import Any, Self, TypeAlias
 
 from pipeline_lib.artifacts.checksums import file_digest, read_checked_json, write_checked_json
+from pipeline_lib.artifacts.code_choices import code_in_key
 from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.artifacts.ledger import UNVERSIONED, activate, check_replaceable, current_digest, sidecar_path
 from pipeline_lib.artifacts.locks import artifact_lock
-from pipeline_lib.artifacts.provenance import Record, make_record
+from pipeline_lib.artifacts.provenance import Record, make_record, with_equivalent_code
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.platforms import user_id, user_name
 
@@ -116,6 +117,9 @@ class Stage(ExitStack):
         self.record = make_record(
             self.name, self.modules, parameters, self._keyed(inputs), versions, self._keyed(extra_inputs or {})
         )
+        name = self._layout and self._layout.key(self.output)
+        if self._layout and name:
+            self.record = with_equivalent_code(self.record, code_in_key(self._layout, name, self.record["code"]))
         return self.record
 
     def reuse(

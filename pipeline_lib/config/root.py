@@ -123,6 +123,11 @@ class Config(Section):
     """
     time_limit_minutes: float | None = Field(default=None, gt=0, le=1e6)
     """Stop this long after the first job starts, as with Ctrl-C. The same command resumes. null: no limit."""
+    after_code_edit: Literal["ask", "recompute"] = "ask"
+    """What to do if a code edit would recompute more than an hour of finished work.
+
+    ``ask`` stops before the first job, so that you can choose between ``recompute`` and Snakemake's ``--touch``.
+    """
 
     def as_trial(self) -> Self:
         """Return a copy with few videos and steps, for ``trial``. Models, frame formats and protocols are unchanged."""

@@ -5,6 +5,7 @@ from contextvars import copy_context
 from typing import Any
 
 from pipeline_lib.artifacts import ledger
+from pipeline_lib.artifacts.code_choices import code_in_key
 from pipeline_lib.artifacts.fingerprint import code_identity
 from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.artifacts.locks import artifact_lock
@@ -32,7 +33,7 @@ def run_and_record(
     """
     artifact = layout.root / job.name
     state = ledger.read_state(layout, job.name)
-    code = code_identity(job.stage, job.modules, job.parameters)
+    code = code_in_key(layout, job.name, code_identity(job.stage, job.modules, job.parameters))
 
     def describe_job() -> dict[str, Any]:
         return ledger.describe(job, code, state, lambda name: ledger.read_state(layout, name).parts)

@@ -1,5 +1,6 @@
 """Decide which jobs have to run by comparing their cache keys with the ledger. This module never writes files."""
 
+import copy
 import datetime
 import json
 import os
@@ -13,6 +14,7 @@ from typing import Any, Literal
 
 from pipeline_lib.artifacts import ledger
 from pipeline_lib.artifacts.checksums import digest, read_checked_json
+from pipeline_lib.artifacts.code_choices import code_changes, code_in_key
 from pipeline_lib.artifacts.fingerprint import code_identity
 from pipeline_lib.artifacts.layout import SCORES, SUMMARY, SYNTHETIC, WEIGHTS, Layout
 from pipeline_lib.artifacts.ledger import Job, State, describe, read_state
@@ -64,10 +66,9 @@ def differences(old: Mapping[str, Any], new: Mapping[str, Any]) -> Iterator[str]
 def describe_changes(old: Mapping[str, Any], new: Mapping[str, Any]) -> str:
     """Summarize how the parameters, code and inputs of two job descriptions differ. Return "" if they are equal."""
     changes = list(differences(old["parameters"], new["parameters"]))
-    if old["code"]["version"] != new["code"]["version"]:
-        changes.append(f"stage version {old['code']['version']} → {new['code']['version']}")
-    for before, after in ((old["code"]["edits"], new["code"]["edits"]), (old["inputs"], new["inputs"])):
-        changes += [f"{name} changed" for name in sorted({*before, *after}) if before.get(name) != after.get(name)]
+    changes += code_changes(old["code"], new["code"])
+    labels = sorted(old["inputs"] | new["inputs"])
+    changes += [f"{label} changed" for label in labels if old["inputs"].get(label) != new["inputs"].get(label)]
     return first_few(changes, _MAX_CHANGES)
 
 
@@ -103,6 +104,7 @@ class Reruns:
         self.manifests = cache(self._manifests)
         self._forced_artifacts = {self.jobs.name(Path(word)) for word in self.flags.forced}
         self._identities: dict[str, dict[str, Any]] = {}
+        self._assumed_code: Mapping[str, dict[str, Any]] = {}
         self._decisions: dict[str, Decision] = {}
         self._built: set[str] = set()
         self._explained: set[str] = set()
@@ -138,6 +140,15 @@ class Reruns:
             queue += [other for other in self.upstream(name) if other not in visited]
             visited.update(self.upstream(name))
         return queue
+
+    def in_order(self, names: Iterable[str]) -> list[str]:
+        """Sort artifacts by the length of their longest chain of inputs, and then by name."""
+
+        @cache
+        def depth(name: str) -> int:
+            return 1 + max(map(depth, self.upstream(name)), default=0)
+
+        return sorted(names, key=lambda name: (depth(name), name))
 
     def decide(self, name: str) -> Decision:
         """Decide whether an artifact is up to date, can be restored, or has to be computed."""
@@ -185,21 +196,34 @@ class Reruns:
                 reasons[name.rpartition("/")[0]] = changes or "it does not have these files"
         return reasons
 
-    def _code(self, job: Job) -> dict[str, Any]:
+    def code(self, name: str) -> dict[str, Any]:
+        """Return the identity of the code that an artifact's job would run."""
+        job = self.job(name)
         # All shards of a stage have the same code identity, so it is computed once.
         key = digest([job.stage, job.modules, job.parameters])
         if key not in self._identities:
             self._identities[key] = code_identity(job.stage, job.modules, job.parameters)
         return self._identities[key]
 
+    def code_in_key(self, name: str) -> dict[str, Any]:
+        """Return the code identity in an artifact's key. It is an earlier one if the user has kept the result."""
+        return self._assumed_code.get(name) or code_in_key(self.layout, name, self.code(name))
+
+    def with_code(self, code: Mapping[str, dict[str, Any]]) -> "Reruns":
+        """Return the decisions that would be made if some artifacts had the given code identities in their keys."""
+        other = copy.copy(self)
+        other._assumed_code = code
+        other._decisions = {}
+        return other
+
     def settings(self, name: str) -> dict[str, Any]:
         """Return the part of a job's key that is known before any job runs: its parameters, code and external files."""
         job = self.job(name)
-        return describe(replace(job, inputs=()), self._code(job), self.decide(name).state, lambda _: {})
+        return describe(replace(job, inputs=()), self.code_in_key(job.name), self.decide(name).state, lambda _: {})
 
     def _decide(self, job: Job) -> Decision:
         state = read_state(self.layout, job.name)
-        code = self._code(job)
+        code = self.code_in_key(job.name)
         results = {name: self.decide(name).result for name in self.upstream(job.name)}
         if None in results.values():
             # If the inputs turn out to be unchanged, the job will start, find its result up to date, and exit.
@@ -272,8 +296,12 @@ class Reruns:
             has_other_rules = self.flags.until != set(map(self.rule, last_artifacts))
             names = names + last_artifacts if has_other_rules else last_artifacts
         self.requested |= dict.fromkeys(names)
-        to_run = [name for name in self.closure(names) if self.decide(name).action == "run"]
-        self._wanted.update(names, to_run, *map(self.upstream, to_run))
+        self._wanted.update(names)
+        # Readers come first, because a deleted shard that is needed again needs its own inputs too.
+        for name in reversed(self.in_order(self.closure(names))):
+            action = self.decide(name).action
+            if action == "run" or (action == "lazy" and name in self._wanted):
+                self._wanted.update([name], self.upstream(name))
         return [self.token(name) for name in dict.fromkeys([*names, *self._repairs(names)])]
 
     def request_downloads(self) -> list[str]:
@@ -378,22 +406,25 @@ class Reruns:
         fields = json.dumps({"name": self.jobs.name(output), "log": log})
         return ["job", str(self.layout.root), f"run-{self.invocation_id}", fields, *command, "--output", str(output)]
 
+    def latest_checkpoint(self, name: str) -> Path | None:
+        """Return the latest checkpoint of a training. Return None if it has none, and for all other jobs."""
+        if self.job(name).stage != "train":
+            return None
+        return max((self.layout.root / name).with_name("checkpoints").glob("step_*.pt"), default=None)
+
     def checkpoint_warning(self, name: str) -> str:
         """Return a warning if a training job may not resume from its checkpoint, or else an empty string."""
         job = self.job(name)
         decision = self.decide(name)
-        if job.stage != "train" or decision.action != "run":
-            return ""
-        folder = (self.layout.root / name).with_name("checkpoints")
-        checkpoint = max(folder.glob("step_*.pt"), default=None)
+        checkpoint = self.latest_checkpoint(name) if decision.action == "run" else None
         if checkpoint is None:
             return ""
 
         try:
-            started = read_checked_json(folder / ledger.CLAIMANT_FILE)
+            started = read_checked_json(checkpoint.with_name(ledger.CLAIMANT_FILE))
         except UserError:
             return f"note: {checkpoint} will be set aside if its code, configuration or inputs have changed."
-        planned = decision.description or started | {"parameters": job.parameters, "code": self._code(job)}
+        planned = decision.description or started | {"parameters": job.parameters, "code": self.code_in_key(job.name)}
         changes = describe_changes(started, planned)
         if changes:
             return f"warning: {checkpoint} will be set aside ({changes}). To resume from it, undo the change."

@@ -21,9 +21,8 @@ from typing import Any, get_origin
 from pydantic import validate_call
 
 from pipeline_lib.artifacts import ledger
-from pipeline_lib.artifacts.job_status import announce_job, collected_warnings, read_job_status
+from pipeline_lib.artifacts.job_status import announce_job, collected_warnings, publish, read_job_status
 from pipeline_lib.artifacts.layout import SCORES, Layout
-from pipeline_lib.artifacts.progress import publish
 from pipeline_lib.artifacts.stage import read_sidecar
 from pipeline_lib.orchestration.record import run_and_record
 from pipeline_lib.stages import load_stage, stage_names

@@ -28,7 +28,7 @@ logger = logging.getLogger(__name__)
 
 def _sha256(header: Mapping[str, Any], content: bytes | memoryview) -> str:
     """Hash the header fields and the serialized state."""
-    hasher = hashlib.sha256(json.dumps([header["step"], header["digest"], header["size"]]).encode())
+    hasher = hashlib.sha256(json.dumps([header["step"], header["digest"], header["size"], header["seconds"]]).encode())
     hasher.update(content)
     return hasher.hexdigest()
 
@@ -37,8 +37,8 @@ def _sha256(header: Mapping[str, Any], content: bytes | memoryview) -> str:
 class Checkpoints:
     """The last ``keep`` checkpoints and the best one of the training with provenance ``digest``.
 
-    Each file is a JSON header line (step, digest, payload size, and a SHA-256 of these and the payload) followed by the
-    state. A truncated or corrupt file is detected before it is loaded.
+    Each file is a JSON header line (step, digest, payload size, training time, and a SHA-256 of these and the payload)
+    followed by the state. A truncated or corrupt file is detected before it is loaded.
     """
 
     folder: Path
@@ -78,6 +78,8 @@ class Checkpoints:
         torch.save(state, buffer)
         content = buffer.getbuffer()
         header: dict[str, Any] = {"step": step, "digest": self.digest, "size": len(content)}
+        # The workflow reads this without torch, to tell the user how much work a code edit would discard.
+        header["seconds"] = round(state.get("elapsed", 0.0))
         header["sha256"] = _sha256(header, content)
 
         with atomic_path(self.path(step)) as temporary, open(temporary, "wb") as file:

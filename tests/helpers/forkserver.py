@@ -160,6 +160,7 @@ def serve(path: str, owner: int) -> None:
 
 def answer(connection: socket.socket, sources: Sources) -> None:
     """Run the requested program in the forked child, and send back its exit status."""
+    import atexit
     import random
     import signal
 
@@ -186,7 +187,10 @@ def answer(connection: socket.socket, sources: Sources) -> None:
     sys.executable = os.environ.pop("WARM_PYTHON", sys.executable)
     status = 1
     try:
+        # The child ends with `os._exit`, so it calls the program's exit handlers itself, but not those of the server.
+        atexit._clear()
         status = run(arguments, sources)
+        atexit._run_exitfuncs()
     finally:
         with contextlib.suppress(OSError):
             sys.stdout.flush()

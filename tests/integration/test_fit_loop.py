@@ -23,7 +23,7 @@ from tiny_backbones import tiny_backbone
 from flowdistill import FitResult, RunFeatures, fit, load_model
 from flowdistill.__main__ import main
 from flowdistill.fitting.history import saved_models
-from flowdistill.fitting.status import read_status
+from flowdistill.fitting.status import read_fit_status
 from flowdistill.runs.options import read_options
 
 FIT = ("fit", "my clips", "-o", "my run", "--backbone", "none")
@@ -128,7 +128,7 @@ def test_a_running_or_killed_refit_keeps_the_current_model(copied: Path) -> None
     (copied / "my clips/fall").rename(copied / "my clips/drop")
 
     with subprocess.Popen([sys.executable, "-m", "flowdistill", *FIT], cwd=copied, start_new_session=True) as refit:
-        while read_status(run).stage != "training":
+        while read_fit_status(run).phase != "training":
             assert refit.poll() is None
             time.sleep(0.01)
         os.killpg(refit.pid, signal.SIGKILL)
@@ -176,7 +176,7 @@ def test_a_stopped_pool_leaves_no_worker_and_resumes(copied: Path, stop: signal.
         process.send_signal(stop)
     _, alive = psutil.wait_procs(workers, timeout=10)
     assert all(worker.status() == psutil.STATUS_ZOMBIE for worker in alive)
-    assert read_status(run).stage == ("interrupted" if stop == signal.SIGINT else "features")
+    assert read_fit_status(run).phase == ("interrupted" if stop == signal.SIGINT else "features")
 
     finished = stored()
     assert fit(run).weights == saved_models(run)[1]

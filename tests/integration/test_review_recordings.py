@@ -19,7 +19,7 @@ import pandas as pd
 import pytest
 
 from flowdistill import fit
-from flowdistill.fitting.status import FitStatus, write_status
+from flowdistill.fitting.status import write_fit_status
 from flowdistill.runs.layout import RunLayout
 from flowdistill.study.review.server import create_app, serve
 from flowdistill.study.review.session import Session
@@ -374,7 +374,7 @@ def test_only_one_retraining_runs_at_a_time_and_its_outcome_is_reported(
     assert status(client.post("cancel")) == (False, "idle")
 
     assert status(client.post("retrain")) == (True, "checking")
-    write_status(run, FitStatus("features"))
+    write_fit_status(run, "features")
     assert status(client.post("retrain")) == (True, "features")
     client.post("subject/{a}", {"subject": "rat9"}, status=400)
 
@@ -389,7 +389,7 @@ def test_only_one_retraining_runs_at_a_time_and_its_outcome_is_reported(
     client.session._fit.kill()
     client.session._fit.wait()
     assert status(client.post("cancel")) == (False, "failed")
-    write_status(run, FitStatus("finished"))
+    write_fit_status(run, "finished")
     assert status(client.get("retrain")) == (False, "finished")
     client.post("subject/{a}", {"subject": "rat9"})
 

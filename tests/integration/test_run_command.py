@@ -63,7 +63,7 @@ def test_a_terminal_shows_step_and_loss_and_an_interrupt_keeps_the_progress(proj
     def shows_progress() -> object:
         with suppress(BlockingIOError):
             screen.extend(os.read(terminal, 1 << 16))
-        return re.search(rb"\d+/5000 steps, [\d:]+ left +loss \d", screen)
+        return re.search(rb"\d+/5,000 steps, [\d:]+ left, loss \d", screen)
 
     with subprocess.Popen(
         [sys.executable, "-m", "flowdistill", "run", STUDENT, "--configfile", "small.yaml"],

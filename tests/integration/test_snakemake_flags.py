@@ -1,18 +1,40 @@
 """Test each row of the compatibility table in docs/snakemake.md with real Snakemake."""
 
+import csv
 import re
+import shlex
 import shutil
+import subprocess
+import zipfile
 from itertools import pairwise
 from pathlib import Path
 
+import forkserver
 import numpy as np
 import pytest
 from safetensors.numpy import load_file
-from small_project import Project
+from small_project import Project, wait_for, workers
 from snakemake.cli import get_argument_parser
-from test_reruns import DEMO, FLOW, FRAMES, STUDENT, STUDENT_AND_FOLLOWERS, computed, snapshot
+from test_reruns import (
+    BASELINE,
+    DEMO,
+    FLOW,
+    FRAMES,
+    STUDENT,
+    STUDENT_AND_FOLLOWERS,
+    STUDENT_METRICS,
+    TEACHER,
+    append,
+    command,
+    computed,
+    snapshot,
+)
 
-from pipeline_lib.orchestration.runtime.flags import combine_list_options, read_flags
+from pipeline_lib.artifacts.checksums import write_checked_json
+from pipeline_lib.artifacts.ledger import sidecar_path
+from pipeline_lib.artifacts.provenance import read_record
+from pipeline_lib.artifacts.stage import read_sidecar
+from pipeline_lib.orchestration.runtime.flags import _ACTIONS, _UNSUPPORTED, combine_list_options, read_flags
 from pipeline_lib.utils.errors import UserError
 
 
@@ -95,6 +117,118 @@ def test_a_graph_shows_the_dependencies_and_runs_nothing(sources: Project, optio
     assert not made(sources)
 
 
+# Looking at the results
+
+
+def summary(project: Project, target: str, options: tuple[str, ...] = ("--summary",)) -> dict[str, dict[str, str]]:
+    """Parse the table of ``--summary`` into a row for each file."""
+    lines = [line for line in project.succeed(target, options=options).text.splitlines() if "\t" in line]
+    rows = list(csv.DictReader(lines, delimiter="\t"))
+    assert len({row["output_file"] for row in rows}) == len(rows)
+    return {row["output_file"]: row for row in rows}
+
+
+@pytest.mark.slow
+def test_a_finished_target_ends_with_its_results_and_its_dry_run_has_no_warning(finished: Project) -> None:
+    text = finished.succeed("demo").text
+    assert "d3d_demo_transfer" in text and text.rstrip().endswith("output/report/demo.html")
+    assert "metadata" not in finished.plan("demo").text
+
+
+@pytest.mark.slow
+def test_summary_list_changes_and_a_dry_run_describe_the_real_results(project: Project, repository: Path) -> None:
+    options = with_example(project, repository, "own_rule")
+    project.edit(DEMO, "weight: 100.0", "weight: 50.0")
+    before = snapshot(project.output)
+
+    rows = summary(project, "weight_norms", (*options, "--detailed-summary"))
+    pending = {file for file, row in rows.items() if row["plan"] == "update pending"}
+    assert pending == {STUDENT, "analysis/weight_norms.csv"} and "100.0 → 50.0" in rows[STUDENT]["status"]
+    assert rows[f"{FRAMES}/000.h5"]["status"] == "ok" and TEACHER in rows[STUDENT]["input-file(s)"]
+
+    text = project.succeed("demo", options=("--list-changes", "params")).text
+    assert re.findall(r"^output/experiments/.*", text, re.MULTILINE) == [STUDENT]
+    table = project.plan("demo").text.rpartition("\n\n")[2]
+    assert re.search(r"^distill +1 .*100.0 → 50.0", table, re.MULTILINE) and "train_teacher" not in table
+    assert snapshot(project.output) == before
+
+
+@pytest.mark.slow
+def test_the_report_of_snakemake_contains_ours_unless_it_is_stale(project: Project) -> None:
+    project.succeed("demo", options=("--report", "all.zip"))
+    with zipfile.ZipFile(project.folder / "all.zip") as archive:
+        (name,) = (name for name in archive.namelist() if name.endswith("/demo.html"))
+        assert archive.read(name) == (project.output / "report/demo.html").read_bytes()
+    project.edit(DEMO, "weight: 100.0", "weight: 50.0")
+    assert project.run("demo", options=("--report", "stale.zip")).status != 0
+
+
+@pytest.mark.slow
+def test_the_delete_options_delete_the_results_of_their_target(project: Project) -> None:
+    project.succeed("demo", options=("--delete-temp-output",))
+    assert not {FRAMES, FLOW} & made(project) and not project.plan("demo").jobs
+    project.succeed("teacher_demo", options=("--delete-all-output",))
+    assert not (project.folder / TEACHER).exists() and (project.folder / STUDENT).exists()
+    assert len(list((project.folder / "data").rglob("*.mp4"))) == 25
+
+
+# Code edits
+
+
+def edit_trainer(project: Project) -> None:
+    append(project, "pipeline_lib/training/trainer.py", "\nUNUSED = 1\n")
+
+
+def suggested_commands(text: str) -> list[str]:
+    return re.findall(r"^  ((?:snakemake|flowdistill run) .*)$", text, re.MULTILINE)
+
+
+def paste(project: Project, command: str) -> str:
+    words = [forkserver.python(), "-m", *shlex.split(command)]
+    done = subprocess.run(words, cwd=project.folder, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
+    assert done.returncode == 0, done.stdout
+    return done.stdout
+
+
+@pytest.mark.slow
+def test_an_expensive_code_edit_stops_the_run_and_both_suggested_commands_work(project: Project) -> None:
+    sidecar = read_sidecar(project.folder / BASELINE)
+    sidecar["figures"]["training_seconds"] = 50 * 3600
+    write_checked_json(sidecar_path(project.folder / BASELINE), sidecar)
+    edit_trainer(project)
+
+    outcome = project.run("demo")
+    assert outcome.status != 0 and not outcome.jobs and re.search(r"training\.trainer.* 50\.0 hours", outcome.text)
+    _, keep = suggested_commands(outcome.text)
+    assert outcome.text.rstrip().endswith(keep)
+    paste(project, keep)
+    assert not project.plan("demo").jobs
+    assert "chose to keep" in command(project, "provenance", STUDENT_METRICS)
+
+    # The choice covers only that edit.
+    edit_trainer(project)
+    run = project.cli("run", BASELINE, "--configfile", "small.yaml")
+    recompute, _ = suggested_commands(subprocess.run(run, cwd=project.folder, capture_output=True, text=True).stderr)
+    paste(project, recompute)
+    assert "pipeline_lib.training.trainer" in read_record(project.folder / BASELINE)["code"]["edits"]
+    assert "chose to recompute" in command(project, "provenance", BASELINE)
+
+
+@pytest.mark.slow
+def test_touch_lets_an_interrupted_training_resume_after_a_code_edit(project: Project) -> None:
+    project.edit("small.yaml", "  baseline_demo: {", "  baseline_demo: {overrides: {steps: 60}, ")
+    checkpoints = (project.folder / BASELINE).with_name("checkpoints")
+    with project.start(BASELINE) as run:
+        wait_for(lambda: any(checkpoints.glob("step_*.pt")), 300)
+        workers(project, "train")[0].kill()
+        run.communicate()
+
+    edit_trainer(project)
+    project.succeed(BASELINE, options=("--touch",))
+    project.succeed(BASELINE)
+    assert project.resumed_step("baseline_demo") > 0 and not project.plan(BASELINE).jobs
+
+
 # Forcing
 
 
@@ -159,15 +293,9 @@ def test_the_workflow_can_be_imported_as_a_module(project: Project, repository: 
 # Unsupported options
 
 UNSUPPORTED = [
-    ["--touch"],
-    ["--delete-all-output"],
-    ["--delete-temp-output"],
-    ["--report", "report.html"],
     ["--list-untracked"],
     ["--archive", "all.tar"],
-    ["--summary"],
-    ["--detailed-summary"],
-    ["--list-changes", "params"],
+    ["--report-after-run"],
     ["--until", STUDENT],
     ["--groups", "extract_frames=shard", "extract_motion=shard"],
 ]
@@ -189,21 +317,39 @@ def test_the_table_names_every_unsupported_option(repository: Path) -> None:
 
 def test_options_are_found_in_every_spelling_and_in_a_profile(tmp_path: Path) -> None:
     (tmp_path / "config.yaml").write_text("groups: {extract_frames: a, extract_motion: a}")
-    for words in (
-        ["-nt"],
-        ["-S"],
-        ["--li"],
-        ["--lp"],
-        ["--reporter", "html"],
-        ["--delete-all"],
-        ["--report=a.html"],
-        ["--profile", str(tmp_path)],
-    ):
+    for words in (["--lu"], ["--archive=a.tar"], ["--profile", str(tmp_path)]):
         with pytest.raises(UserError):
             read_flags(["snakemake", *words])
     words = ["-nq", "-stest.smk", "-call", "--list", "--groups", "a=a", "b=b", "-pR", "distill", "--unt", "finetune"]
     flags = read_flags(["snakemake", *words, "--", "demo"])
     assert (flags.forced, flags.until) == ({"distill"}, {"finetune"})
+
+
+@pytest.mark.parametrize(
+    ("words", "action"),
+    [
+        (["-nt"], "touch"),
+        (["-Sc1"], "summary"),
+        (["--detailed"], "detailed-summary"),
+        (["--li"], "list-changes"),
+        (["--reporter", "html"], "report"),
+        (["--report=a.html"], "report"),
+        (["--delete-all"], "delete-all"),
+        (["-n", "--dag"], "graph"),
+        (["--list"], "other"),
+        (["--debug", "--report-stylesheet", "a.css", "--conda-prefix", "envs", "-d", "work"], "run"),
+    ],
+)
+def test_the_action_is_found_in_every_spelling(words: list[str], action: str) -> None:
+    assert read_flags(["snakemake", *words, "--", "demo"]).action == action
+
+
+@pytest.mark.slow
+def test_no_option_of_snakemake_is_mistaken_for_an_abbreviation_of_another() -> None:
+    options = set(re.findall(r"--[a-z][a-z0-9-]+", get_argument_parser().format_usage()))
+    actions = {option: action for action, names in _ACTIONS.items() for option in names.split()}
+    for option in options - {"--profile", *" ".join(_UNSUPPORTED).split()}:
+        assert read_flags(["snakemake", option, "1"]).action == actions.get(option, "run"), option
 
 
 @pytest.mark.parametrize(

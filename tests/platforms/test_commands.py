@@ -36,7 +36,7 @@ import flowdistill
 from flowdistill.__main__ import main
 from flowdistill.fitting.features.extract import MIN_WORK_PER_PROCESS
 from flowdistill.fitting.history import saved_models
-from flowdistill.fitting.status import read_status
+from flowdistill.fitting.status import read_fit_status
 from flowdistill.runs.options import read_options, write_options
 from flowdistill.study.review.server import create_app
 from flowdistill.study.review.session import Session
@@ -264,7 +264,7 @@ def test_ctrl_c_stops_fit_and_its_workers_and_a_script_can_resume_it(project: Pa
         output = process.communicate(timeout=300)[0]
         wait_until(lambda: all(map(has_exited, children)), 60)
     assert process.returncode != 0 and "Traceback" not in output, output
-    assert read_status(project / "run").stage == "interrupted", output
+    assert read_fit_status(project / "run").phase == "interrupted", output
 
     finished = feature_files(project / "run")
     # The script has no main guard, and on Windows its output is in cp1252.

@@ -20,7 +20,7 @@ from flowdistill.encoders.backbones import backbone_plugins
 from flowdistill.encoders.rows import RowWriter
 from flowdistill.encoders.store import stored_features
 from flowdistill.fitting.features.embed import Embedder, Resources
-from flowdistill.fitting.status import FitStatus, write_status
+from flowdistill.fitting.status import write_fit_status
 from flowdistill.frames.views import STEPS_PER_WINDOW
 from flowdistill.inference.encoder_plugins import encoder_sources, load_encoder_plugins
 from flowdistill.runs.spec import FeatureRequest, FitSpec
@@ -113,7 +113,7 @@ class _Tracker:
         advance = self._done() - bar.count
         if advance:
             bar.advance(advance)
-        write_status(self._spec.run, FitStatus("features", bar.count, bar.total, bar.unit, bar.seconds_left))
+        write_fit_status(self._spec.run, "features", progress=bar)
 
 
 def _run_here(job: EmbedJob, on_step: Callable[[], None], on_batch: Callable[[Batch], None]) -> dict[str, str]:
@@ -241,7 +241,7 @@ def extract_features(spec: FitSpec, num_cores: int, profile: Path | None = None)
     job = EmbedJob(resources=resources, plugins=plugins, batches=batches)
 
     if profile:
-        write_status(spec.run, FitStatus("features"))
+        write_fit_status(spec.run, "features")
         num_jobs = min(len(batches), math.ceil(work / _WORK_PER_CLUSTER_JOB[unit]))
         reasons = _run_on_cluster(job, num_jobs, profile, spec.layout.cluster_jobs())
     else:

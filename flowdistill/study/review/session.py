@@ -6,7 +6,7 @@ import sys
 import threading
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import asdict, replace
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
@@ -16,7 +16,7 @@ import pandas as pd
 from flowdistill.fitting.evaluation import read_results
 from flowdistill.fitting.history import current_model
 from flowdistill.fitting.run_state import is_up_to_date, open_run
-from flowdistill.fitting.status import FitStatus, clear_status, read_status
+from flowdistill.fitting.status import clear_fit_status, read_fit_status
 from flowdistill.labels.paths import VideoIndex
 from flowdistill.labels.scan import EXPORT_COLUMN
 from flowdistill.runs.layout import FUSION, RunLayout
@@ -45,6 +45,7 @@ from flowdistill.temporal.regions import (
 )
 from pipeline_lib.artifacts.atomic import unshare, write_bytes, write_json
 from pipeline_lib.artifacts.checksums import digest
+from pipeline_lib.artifacts.job_status import JobStatus
 from pipeline_lib.artifacts.provenance import artifact_digest
 from pipeline_lib.datasets.label_tables import split_labels
 from pipeline_lib.datasets.reserved_labels import ANNOTATED, BACKGROUND, MARKERS
@@ -487,7 +488,7 @@ class Session:
         with self._lock:
             if self._fit is None or self._fit.poll() is not None:
                 self._is_canceled = False
-                clear_status(self.run)
+                clear_fit_status(self.run)
                 command = [sys.executable, "-X", "utf8", "-m", "flowdistill", "fit", str(self.run)]
                 unshare(self._fit_log)
                 with self._fit_log.open("wb") as log:
@@ -516,8 +517,16 @@ class Session:
         if self._fit is None:
             return {"is_running": False, "stage": "idle", "log": ""}
         is_running = self._fit.poll() is None
-        status = read_status(self.run) or FitStatus("checking")
+        status = read_fit_status(self.run) or JobStatus("fit", phase="checking")
         # A process that was killed could not report how it ended.
-        if not is_running and status.stage in ("checking", "features", "training"):
-            status = FitStatus("interrupted" if self._is_canceled else "failed")
-        return asdict(status) | {"is_running": is_running, "log": self._fit_log.read_text("utf-8", "replace")}
+        if not is_running and status.phase in ("checking", "features", "training"):
+            status = JobStatus("fit", phase="interrupted" if self._is_canceled else "failed")
+        return {
+            "is_running": is_running,
+            "stage": status.phase,
+            "done": status.count,
+            "total": status.total,
+            "seconds_left": status.seconds_left,
+            "message": status.note,
+            "log": self._fit_log.read_text("utf-8", "replace"),
+        }

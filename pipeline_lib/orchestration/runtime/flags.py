@@ -1,31 +1,61 @@
 """Read the Snakemake options that affect planning, and reject the options that this workflow cannot support.
 
 Snakemake sees only token files (see ``artifacts.ledger``), so the workflow has to implement options such as
-``--forcerun`` itself. The public API does not expose them, so they are parsed from the command line and the profile.
-docs/snakemake.md lists the supported options.
+``--forcerun`` and ``--summary`` itself. The public API does not expose them, so they are parsed from the command line
+and the profile. docs/snakemake.md lists the supported options.
 """
 
 import argparse
 import os
 import re
+import shlex
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Literal
 
 from pipeline_lib.orchestration.runtime.profiles import find_profile_file, open_profile
 from pipeline_lib.utils.errors import UserError
 
-_UNSUPPORTED = {
-    "--touch -t": "modification times never trigger reruns. If an edit does not affect results, run `make lock`",
-    "--delete-all-output": "delete the output folder, or free space with `flowdistill gc`",
-    "--delete-temp-output": "delete frames and flow with `flowdistill gc --intermediates`",
-    "--list-untracked --lu": "it would list every result as untracked. Use `flowdistill gc` to find unused results",
-    "--report --reporter": "every target writes its own report to output/report/TARGET.html",
-    "--archive": "copy the output folder instead; each result includes its provenance",
-    "--summary -S --detailed-summary -D --list-changes --lc --list-input-changes --li --list-params-changes --lp": (
-        "use `flowdistill status TARGET`, which shows what is done, running, failed or out of date, and why"
+USER_COMMAND = "FLOWDISTILL_COMMAND"
+"""The environment variable with the command that messages suggest repeating, if it is not ``snakemake`` itself."""
+
+Action = Literal[
+    "run",
+    "graph",
+    "other",
+    "touch",
+    "summary",
+    "detailed-summary",
+    "list-changes",
+    "report",
+    "delete-all",
+    "delete-temp",
+]
+"""What Snakemake has been asked to do. ``run`` includes a dry run, and ``other`` needs nothing from the workflow."""
+
+_ACTIONS: dict[Action, str] = {
+    "other": (
+        "--help -h --version -v --lint --list -l --list-rules --list-target-rules --lt --print-compilation --unlock "
+        "--containerize --generate-unit-tests --cleanup-metadata --cm --cleanup-shadow --conda-cleanup-envs "
+        "--conda-create-envs-only --list-conda-envs --container-cleanup-images"
     ),
+    "report": "--report --reporter",
+    "graph": "--dag --rulegraph --filegraph --d3dag",
+    "list-changes": "--list-changes --lc --list-input-changes --li --list-params-changes --lp",
+    "summary": "--summary -S",
+    "detailed-summary": "--detailed-summary -D",
+    "delete-all": "--delete-all-output",
+    "delete-temp": "--delete-temp-output",
+    "touch": "--touch -t",
+}
+"""The options that select each action. If several are given, Snakemake takes the first of them in this order."""
+
+_UNSUPPORTED = {
+    "--list-untracked --lu": "it would list every result as untracked. Use `flowdistill gc` to find unused results",
+    "--archive": "copy the output folder instead; each result includes its provenance",
+    "--report-after-run": "run the target first, and then repeat the command with --report alone",
 }
 """What to use instead of each of these options."""
 
@@ -59,25 +89,46 @@ class Flags:
 
     Attributes:
         words: The command line without the program; empty if Snakemake is called through its Python API.
-        until: The rules or files of ``--until``.
-        is_partial: Whether ``--until`` or ``--omit-from`` cuts off the end of the DAG.
+        action: What Snakemake has been asked to do.
+        listed_changes: The argument of ``--list-changes``: ``code``, ``input`` or ``params``.
+        until: The rules of ``--until``.
+        omitted: The rules or files of ``--omit-from``.
         forced: The rules or files of ``--forcerun``, and the targets under ``--force``.
         force_all: Whether ``--forceall`` is given.
         lists_rules: Whether Snakemake only lists the rules.
         is_dry_run: Whether ``--dry-run`` is given.
+        is_quiet: Whether ``--quiet`` suppresses progress reports.
         is_local: Whether the jobs are known to run on this machine rather than on a cluster.
         profile: The file of the profile that ``--profile`` names, if it can be found.
     """
 
     words: tuple[str, ...] = ()
+    action: Action = "run"
+    listed_changes: str = ""
     until: frozenset[str] = frozenset()
-    is_partial: bool = False
+    omitted: frozenset[str] = frozenset()
     forced: frozenset[str] = frozenset()
     force_all: bool = False
     lists_rules: bool = False
     is_dry_run: bool = False
+    is_quiet: bool = False
     is_local: bool = False
     profile: Path | None = None
+
+    @property
+    def is_partial(self) -> bool:
+        """Whether ``--until`` or ``--omit-from`` cuts off the end of the DAG."""
+        return bool(self.until or self.omitted)
+
+    @property
+    def runs_jobs(self) -> bool:
+        """Whether Snakemake executes jobs."""
+        return self.action == "run" and not self.is_dry_run
+
+    @property
+    def acts_on_results(self) -> bool:
+        """Whether the action concerns the existing results, which Snakemake cannot see, instead of their jobs."""
+        return self.action not in ("run", "graph", "other")
 
 
 def read_flags(argv: Sequence[str]) -> Flags:
@@ -104,7 +155,7 @@ def read_flags(argv: Sequence[str]) -> Flags:
 
     for names, alternative in _UNSUPPORTED.items():
         for name in names.split():
-            if getattr(options, name.lstrip("-").replace("-", "_")):
+            if _value(options, name):
                 raise UserError(f"{name} does not work with this workflow: {alternative}.")
     _check_groups(options.groups)
     for word in options.until:
@@ -113,24 +164,60 @@ def read_flags(argv: Sequence[str]) -> Flags:
     # Snakemake starts itself again with --force for a single job, whose inputs are finished.
     forces_targets = options.force and "--target-jobs" not in words
     has_unread_profile = bool(options.workflow_profile or (profile and not profile_options))
+    forced = [*options.forcerun, *others] if forces_targets else options.forcerun
+    action = _action(options)
+    # `--touch --forceall` is the usual way to touch everything, and recomputes nothing.
+    can_force = action != "touch"
     return Flags(
         words=words,
+        action=action,
+        listed_changes=_listed_changes(options),
         until=frozenset(options.until),
-        is_partial=bool(options.until or options.omit_from),
-        forced=frozenset([*options.forcerun, *others] if forces_targets else options.forcerun),
-        force_all=options.forceall,
+        omitted=frozenset(options.omit_from),
+        forced=frozenset(forced if can_force else ()),
+        force_all=options.forceall and can_force,
         lists_rules=any(re.fullmatch(r"-l|--lt|--list.*", word) for word in words),
         is_dry_run=options.dry_run,
+        is_quiet=_is_quiet(options.quiet),
         is_local=options.executor == "local" and not has_unread_profile,
         profile=profile_file,
     )
+
+
+def _value(options: argparse.Namespace, name: str) -> str | bool | None:
+    value: str | bool | None = getattr(options, name.lstrip("-").replace("-", "_"))
+    return value
+
+
+def _action(options: argparse.Namespace) -> Action:
+    for action, names in _ACTIONS.items():
+        if any(_value(options, name) for name in names.split()):
+            return action
+    return "run"
+
+
+def _listed_changes(options: argparse.Namespace) -> str:
+    if options.list_input_changes or options.li:
+        return "input"
+    if options.list_params_changes or options.lp:
+        return "params"
+    return str(options.list_changes or options.lc or "")
+
+
+def _is_quiet(topics: list[str] | str | bool | None) -> bool:
+    """Interpret ``--quiet``, whose default topics include the progress. In a profile, it need not be a list."""
+    if isinstance(topics, str):
+        topics = [topics]
+    if isinstance(topics, list):
+        return not topics or "progress" in topics or "all" in topics
+    return bool(topics)
 
 
 def _split_short_options(words: Sequence[str]) -> list[str]:
     """Turn ``-nR`` into ``-n -R``."""
     separate_words = []
     for word in words:
-        while re.match("-[npkfFt].", word):
+        while re.match("-[npkfFtSD].", word):
             separate_words.append(word[:2])
             word = f"-{word[2:]}"
         separate_words.append(word)
@@ -149,10 +236,9 @@ def _parser() -> argparse.ArgumentParser:
     parser.add_argument("--groups", nargs="*", default=[])
     parser.add_argument("--force", "-f", action="store_true")
     parser.add_argument("--forceall", "-F", action="store_true")
-    for name in " ".join(_UNSUPPORTED).split():
+    parser.add_argument("--quiet", "-q", nargs="*")
+    for name in " ".join([*_ACTIONS.values(), *_UNSUPPORTED]).split():
         parser.add_argument(name, nargs="?", const=True)
-    # Without this, argparse would treat `--list` as an abbreviation of `--list-changes`.
-    parser.add_argument("--list", action="store_true")
     return parser
 
 
@@ -202,6 +288,18 @@ def combine_list_options(words: Sequence[str]) -> list[str]:
             current = others
         current.append(word)
     return others + [word for values in lists.values() for word in values]
+
+
+def command_with(command: Sequence[str], *options: str) -> str:
+    """Return a shell command that repeats a command with more of Snakemake's options, and not as a dry run.
+
+    Examples:
+        >>> command_with(["snakemake", "-n", "--config", "a=1", "--", "demo"], "--config", "b=2")
+        'snakemake --config a=1 b=2 -- demo'
+    """
+    end = command.index("--") if "--" in command else len(command)
+    words = [word for word in _split_short_options(command[:end]) if word not in ("-n", "--dry-run", "--dryrun")]
+    return shlex.join([*combine_list_options([*words, *options]), *command[end:]])
 
 
 def _check_groups(groups: Sequence[str] | dict[str, str]) -> None:

@@ -59,9 +59,11 @@ def interrupt_after(minutes: float) -> None:
 
 def interrupt_with_watcher() -> None:
     """Stop this process and its jobs if the parent ``flowdistill`` command dies. Call this from the main thread."""
-    watcher = os.environ.pop(WATCHER, None)
-    if watcher is None:
+    watcher = os.environ.get(WATCHER)
+    if not watcher:
         return
+    # Jobs inherit the variable, and the ID means nothing on another machine.
+    os.environ[WATCHER] = ""
     main = threading.get_ident()
 
     def watch() -> None:

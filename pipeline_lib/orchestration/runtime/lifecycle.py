@@ -1,22 +1,31 @@
 """Load, start and finish one invocation of the workflow. The Snakefile's handlers call this module."""
 
+import atexit
+import io
 import os
 import re
 import shlex
 import sys
+import tempfile
+import threading
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, redirect_stdout, suppress
 from pathlib import Path
 from typing import Any
 
-from pipeline_lib.artifacts.job_status import mark_stopped, relayed_warnings
-from pipeline_lib.artifacts.progress import STATUS_FOLDER, log_to_stderr, publish_plan
+from pipeline_lib.artifacts.code_choices import forget_kept_code
+from pipeline_lib.artifacts.job_status import mark_stopped
+from pipeline_lib.artifacts.progress import log_to_stderr
+from pipeline_lib.orchestration.checks.config_references import RULES
 from pipeline_lib.orchestration.checks.preflight import Preflight
+from pipeline_lib.orchestration.code_edits import CodeEdits, find_code_edits
 from pipeline_lib.orchestration.plan import Plan, load_plan
 from pipeline_lib.orchestration.reruns import Reruns
-from pipeline_lib.orchestration.runtime.flags import read_flags
-from pipeline_lib.orchestration.runtime.interrupts import INTERRUPTED, interrupt_after
+from pipeline_lib.orchestration.runtime import result_options
+from pipeline_lib.orchestration.runtime.flags import USER_COMMAND, command_with, read_flags
+from pipeline_lib.orchestration.runtime.interrupts import INTERRUPTED, WATCHER, interrupt_after
 from pipeline_lib.orchestration.runtime.invocations import registered, workflow_record
+from pipeline_lib.orchestration.runtime.monitor import monitored, publish_plan
 from pipeline_lib.orchestration.runtime.process import prepare_process, supervise_jobs
 from pipeline_lib.orchestration.runtime.snapshot import code_folder, load_snapshot_plan, take_snapshot
 from pipeline_lib.utils.caches import PACKAGE, SNAPSHOT, linked_package
@@ -25,12 +34,13 @@ from pipeline_lib.utils.platforms import require_posix
 
 _CODE = "FLOWDISTILL_CODE"
 """The environment variable from which the Snakefile of a cluster job learns where the snapshot's code is."""
+_HAS_FAILED = threading.Event()
 
 
 def log_message(message: str) -> None:
     """Print a message for the user, on the stream that they are watching."""
     # `flowdistill run` shows only standard output. Plain Snakemake reserves standard output for graphs and tables.
-    print(message, file=sys.stdout if STATUS_FOLDER in os.environ else sys.stderr, flush=True)
+    print(message, file=sys.stdout if WATCHER in os.environ else sys.stderr, flush=True)
 
 
 @contextmanager
@@ -41,6 +51,7 @@ def exit_on_user_error() -> Iterator[None]:
     except UserError as error:
         # Once jobs are running, Snakemake discards the message of a `SystemExit`.
         log_message(f"error: {error}")
+        _HAS_FAILED.set()
         sys.exit(1)
 
 
@@ -48,7 +59,8 @@ class Invocation:
     """One start of Snakemake, from loading the configuration to cleaning up after the last job.
 
     A cluster job parses the Snakefile again. It gets the plan from the snapshot that ``start`` has taken, and Snakemake
-    calls no handlers there.
+    calls no handlers there. Nor does it call any after a dry run, after options such as ``--summary``, or if there is
+    nothing to do. Whatever should be printed last is therefore printed when the process exits.
 
     Args:
         snakefile: The path of the Snakefile.
@@ -60,6 +72,7 @@ class Invocation:
         flags: Snakemake's options.
         plan: The validated configuration and its replicates.
         reruns: The decisions about which jobs have to run.
+        scratch: A temporary folder for the outputs of helper rules.
     """
 
     @exit_on_user_error()
@@ -70,6 +83,11 @@ class Invocation:
         self._changes = changes
         self._set_shell_prefix = set_shell_prefix
         self._registration = ExitStack()
+        self._scratch = tempfile.TemporaryDirectory()
+        self.scratch = Path(self._scratch.name)
+        self._results: dict[str, str] = {}
+        self._kept = CodeEdits()
+        self._snakemake_output = io.StringIO()
 
         if "--target-jobs" in sys.argv and SNAPSHOT in os.environ:
             snapshot = Path(os.environ[SNAPSHOT])
@@ -87,32 +105,60 @@ class Invocation:
         library = self.project / PACKAGE.name
         self._use_library(library if library.is_dir() else PACKAGE)
 
+        # Snakemake's own list of files may include those of the user's rules, so it is merged with the results.
+        if self.flags.action in ("summary", "detailed-summary", "list-changes"):
+            self._registration.enter_context(redirect_stdout(self._snakemake_output))
+        atexit.register(self._exit)
+
+    @property
+    def hides_finished_jobs(self) -> bool:
+        """Whether the tokens of finished jobs are source files to Snakemake, instead of the outputs of their rules.
+
+        Snakemake has no metadata for those tokens, and would say so at the end of a dry run. It needs their rules only
+        to draw the DAG, to cut it, and to force a rule that the workflow does not know under that name.
+        """
+        flags = self.flags
+        if flags.acts_on_results:
+            return True
+        has_unknown_rules = any(word not in RULES and "/" not in word for word in flags.forced)
+        return flags.action == "run" and flags.is_dry_run and not (flags.is_partial or has_unknown_rules)
+
     def load_full_plan(self) -> Plan:
         """Load the plan again with all built-in experiments, so that an error message can suggest any of them."""
         return load_plan(self.project, changes=self._changes)
 
     def request(self, paths: Sequence[Path]) -> list[str]:
-        """Plan the jobs that bring these results up to date, say why they run, and return the tokens to wait for."""
-        tokens = self.reruns.request(paths)
-        publish_plan(self.reruns.planned_jobs())
-        reasons = self.reruns.explain()
-        if reasons:
-            log_message(reasons)
+        """Plan the jobs that bring these results up to date, and return the tokens to wait for.
 
-        self._preflight.warn_about_missing_weights()
-        self._preflight.warn_about_data()
-        # Unless this is a dry run, `start` makes the first check. It is repeated here after each manifest.
-        if self.flags.is_dry_run or self._preflight.has_run:
-            self._preflight.check()
-        return tokens
+        With an option such as ``--touch``, apply it to the results instead. No tokens are returned then.
+        """
+        tokens = self.reruns.request(paths)
+        match self.flags.action:
+            case "run":
+                self._check_plan()
+            case "touch":
+                self._keep_results()
+            case "report":
+                result_options.check_up_to_date(self.reruns)
+            case "delete-all" | "delete-temp":
+                result_options.delete_results(self.reruns, log_message)
+        return [] if self.flags.acts_on_results else tokens
 
     @exit_on_user_error()
     def start(self) -> None:
-        """Stop if a job is bound to fail. Otherwise, prepare everything that the first job needs."""
+        """Stop if a job is bound to fail or to waste finished work. Otherwise, prepare for the first job."""
+        if self.flags.action == "touch":
+            return
+        self._results.clear()
         supervise_jobs()
         self._preflight.check()
+        edits = find_code_edits(self.reruns)
+        if self._needs_confirmation(edits):
+            raise UserError(self._question(edits))
+
         self._register()
         self._freeze()
+        self._record_choices(edits)
 
         minutes = self.plan.configuration.time_limit_minutes
         if minutes is not None:
@@ -122,6 +168,8 @@ class Invocation:
     @exit_on_user_error()
     def finish(self) -> None:
         """Clean up after all jobs have succeeded, and report the results that are still out of date."""
+        if self.flags.action == "touch":
+            return
         self._clean_up()
         outdated = self.reruns.outdated()
         self._preflight.warn_about_data()
@@ -130,9 +178,11 @@ class Invocation:
                 f"{len(outdated)} results are not up to date yet, such as {outdated[0]}. Run the target again, without "
                 "--omit-from or --until, to update them."
             )
+        self._collect_results()
 
     def fail(self, snakemake_logs: Iterable[str]) -> None:
         """Clean up after a job has failed or was interrupted, and tell the user how to continue."""
+        _HAS_FAILED.set()
         if INTERRUPTED.is_set():
             for name, token in self.reruns.scheduled.items():
                 mark_stopped(self.plan.layout, name, token.name)
@@ -147,6 +197,95 @@ class Invocation:
                 "A job was killed (SIGKILL), probably because the machine has too little memory. Close other programs, "
                 "or run one job at a time (--cores 1)."
             )
+
+    def _exit(self) -> None:
+        """Clean up whatever an error has left behind, and print the outcome after Snakemake's last message."""
+        self._clean_up()
+        self._scratch.cleanup()
+        if _HAS_FAILED.is_set():
+            return
+        # The reader of a pipe, such as `head`, may have had enough.
+        with suppress(BrokenPipeError):
+            outcome = self._outcome()
+            if outcome:
+                print(outcome, flush=True)
+
+    def _outcome(self) -> str:
+        """Format what the user has asked for. It is empty if there is nothing to add to Snakemake's own output."""
+        paragraphs = list(self._results.values())
+        match self.flags.action:
+            case "summary" | "detailed-summary" | "list-changes":
+                return result_options.list_files(self.reruns, self._snakemake_output.getvalue(), self.scratch)
+            case "touch":
+                paragraphs = [result_options.touch_summary(self.reruns, self._kept)]
+            case "run" if self.flags.is_dry_run:
+                edits = find_code_edits(self.reruns)
+                question = f"warning: {self._question(edits)}" if self._needs_confirmation(edits) else ""
+                checkpoints = filter(None, map(self.reruns.checkpoint_warning, self.reruns.planned_jobs()))
+                paragraphs = [result_options.dry_run_table(self.reruns), "\n".join(checkpoints), question]
+        return "\n".join(f"\n{paragraph}" for paragraph in paragraphs if paragraph)
+
+    def _check_plan(self) -> None:
+        """Say why the planned jobs run, and warn about their problems."""
+        planned = self.reruns.planned_jobs()
+        publish_plan(planned)
+        # A dry run ends with the reasons instead.
+        reasons = "" if self.flags.is_dry_run else self.reruns.explain()
+        if reasons:
+            log_message(reasons)
+
+        self._preflight.warn_about_missing_weights()
+        self._preflight.warn_about_data()
+        # Unless this is a dry run, `start` makes the first check. It is repeated here after each manifest.
+        if self.flags.is_dry_run or self._preflight.has_run:
+            self._preflight.check()
+        elif not planned:
+            self._collect_results()
+
+    def _collect_results(self) -> None:
+        """Format the results of the finished targets now, because libraries cannot be imported safely at exit."""
+        # `flowdistill run` prints the results itself, and a caller of Snakemake's Python API does not expect them.
+        if WATCHER in os.environ or not self.flags.words:
+            return
+        for name in self.reruns.requested:
+            if not name.startswith("report/") or name in self._results or self.reruns.pending([name]):
+                continue
+            from pipeline_lib.report.terminal import results_summary
+
+            try:
+                self._results[name] = results_summary(self.plan.report(Path(name).stem), self.plan.layout)
+            except UserError as error:
+                self._results[name] = f"warning: The results of {self.plan.layout.root / name} cannot be shown. {error}"
+
+    def _needs_confirmation(self, edits: CodeEdits) -> bool:
+        return edits.is_expensive and self.plan.configuration.after_code_edit == "ask"
+
+    def _question(self, edits: CodeEdits) -> str:
+        """Describe an expensive code edit, and offer the two commands that decide about it."""
+        # Through Snakemake's Python API, there is no command line to repeat.
+        command = ["snakemake", *self.flags.words]
+        if USER_COMMAND in os.environ:
+            command = shlex.split(os.environ[USER_COMMAND])
+        return (
+            f"{edits.describe()}\n"
+            "No job will start until you choose. If the edit can change these results, recompute them:\n"
+            f"  {command_with(command, '--config', 'after_code_edit=recompute')}\n"
+            "If it cannot, keep them:\n"
+            f"  {command_with(command, '--touch')}"
+        )
+
+    def _keep_results(self) -> None:
+        edits = find_code_edits(self.reruns, include_confirmed=True)
+        if not self.flags.is_dry_run:
+            edits.record(self.reruns, "keep")
+        self._kept |= edits
+
+    def _record_choices(self, edits: CodeEdits) -> None:
+        """Remember that the user wants these results recomputed, so that resuming this run needs no second answer."""
+        if edits.is_expensive:
+            edits.record(self.reruns, "recompute")
+        for name in filter(self.reruns.is_forced, self.reruns.planned_jobs()):
+            forget_kept_code(self.plan.layout, name)
 
     def _requested_names(self) -> list[str] | None:
         """Return the arguments that determine which built-in experiments to load, or None to load all of them.
@@ -183,7 +322,11 @@ class Invocation:
         os.environ[SNAPSHOT] = str(snapshot)
         os.environ[_CODE] = str(code)
         self._use_library(code / PACKAGE.name)
-        self._registration.enter_context(relayed_warnings(snapshot / "warnings", log_message))
+
+        # `flowdistill run` monitors the jobs itself.
+        if WATCHER not in os.environ:
+            self._registration.enter_context(monitored(snapshot / "status", log_message, not self.flags.is_quiet))
+            publish_plan(self.reruns.planned_jobs())
 
     def _clean_up(self) -> None:
         self._registration.close()

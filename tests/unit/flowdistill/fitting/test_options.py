@@ -15,7 +15,7 @@ from flowdistill.api.runs import open_run
 from flowdistill.fitting.arguments import PendingSources
 from flowdistill.fitting.known_videos import find_labels
 from flowdistill.fitting.run_state import RunState, infer_dataset, is_up_to_date
-from flowdistill.fitting.status import read_status
+from flowdistill.fitting.status import read_fit_status
 from flowdistill.labels.listing import listed_recordings
 from flowdistill.runs.layout import RunLayout
 from flowdistill.runs.options import LAST_COMMIT_WITH_EDIT_LOG, FitOptions, LastFit, read_options, write_options
@@ -121,7 +121,7 @@ def test_force_does_not_overwrite_unrelated_files(name: str) -> None:
 def test_an_inapplicable_option_is_named_in_the_error(name: str, value: object) -> None:
     with pytest.raises(UserError, match=name.removesuffix("s")):
         fit("clips", "run", dry_run=True, **{name: value})
-    assert read_status(Path("run")).stage == "failed"
+    assert read_fit_status(Path("run")).phase == "failed"
     assert read_options(Path("run")) is None
 
 

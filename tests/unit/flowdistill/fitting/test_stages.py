@@ -36,7 +36,7 @@ from flowdistill.fitting.report import (
     write_held_out,
 )
 from flowdistill.fitting.run_state import infer_dataset, is_up_to_date
-from flowdistill.fitting.status import clear_status, read_status
+from flowdistill.fitting.status import clear_fit_status, read_fit_status
 from flowdistill.runs.options import FitOptions
 from flowdistill.runs.spec import FeatureRequest
 from flowdistill.study.extension import StudyExtension
@@ -327,11 +327,11 @@ def test_the_longest_recording_comes_first_and_the_status_counts_seconds(tmp_pat
     spec = broken_recordings(tmp_path, 7, 30, 12)
     assert [batch[0].footage.seconds for batch in missing_batches(spec)] == [30, 12, 7]
     extract_features(spec, 1)
-    status = read_status(tmp_path)
-    assert (status.done, status.total, status.unit) == (49, 49, "seconds")
+    status = read_fit_status(tmp_path)
+    assert (status.count, status.total, status.unit) == (49, 49, "seconds")
     for _ in range(2):
-        clear_status(tmp_path)
-    assert read_status(tmp_path) is None
+        clear_fit_status(tmp_path)
+    assert read_fit_status(tmp_path) is None
 
 
 def test_cluster_jobs_cover_each_recording_once(tmp_path, monkeypatch):
@@ -393,5 +393,5 @@ def test_stored_windows_count_as_done_but_are_deleted_if_their_recording_changes
     (tmp_path / "3600.mp4").write_text("changed")
     with pytest.raises(UserError, match=r"3600\.mp4 changed"):
         extract_features(spec, 1)
-    assert read_status(tmp_path).done == 0.5 * BLOCK_ROWS
+    assert read_fit_status(tmp_path).count == 0.5 * BLOCK_ROWS
     assert RowWriter(spec.layout.video_features(request.key)).num_rows == 0

@@ -69,6 +69,29 @@ def test_arguments_that_snakemake_would_drop_or_misread_give_a_clear_error(
 
 
 @pytest.mark.slow
+def test_an_error_after_the_start_is_the_last_thing_printed(repository: Path, tmp_path: Path) -> None:
+    settings = {"model": {"name": "torchvision/mc3_18"}, "init_from": "torchvision/mc3_18", "recipe": "demo_rgb"}
+    experiment = {"stage": "train_baseline", "dataset": "synthetic", "frame_format": "short64_native", **settings}
+    (tmp_path / "a.json").write_text(json.dumps({"experiments": {"rgb": experiment | {"description": "RGB"}}}))
+    offline = {"https_proxy": "http://127.0.0.1:9", "TORCH_HOME": str(tmp_path), "XDG_CACHE_HOME": str(tmp_path)}
+    # The fork server would not show what happens while the interpreter shuts down.
+    command = [
+        sys.executable,
+        "-m",
+        "snakemake",
+        "-c1",
+        "rgb",
+        "-s",
+        repository / "Snakefile",
+        "--configfile",
+        "a.json",
+    ]
+    outcome = subprocess.run(command, cwd=tmp_path, env=os.environ | offline, capture_output=True, text=True)
+    assert outcome.returncode and "mc3_18" in outcome.stderr.partition("\nerror: ")[2], outcome.stderr
+    assert "Traceback" not in outcome.stderr and not outcome.stdout
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["-a b'c\"d$e:f[g]*(h)é%s#&;\\x,+?", "{a}"])
 def test_any_folder_name_works_or_gives_a_clear_error(repository: Path, tmp_path: Path, name: str) -> None:
     for part in ("rules", "profiles", "workflow", "envs", "pipeline_lib"):

@@ -12,12 +12,12 @@ from pathlib import Path
 import pytest
 from loopback_server import Resource, loopback_server
 
-from flowdistill.workflow.status import JobState, invocation_paths, target_paths, workflow_status
 from pipeline_lib.artifacts.job_status import JobStatus
 from pipeline_lib.orchestration.plan import Plan, load_plan
 from pipeline_lib.orchestration.reruns import Reruns
 from pipeline_lib.orchestration.runner import run_job
 from pipeline_lib.orchestration.runtime.invocations import registered, workflow_record
+from pipeline_lib.orchestration.status import JobState, invocation_paths, target_paths, workflow_status
 from pipeline_lib.utils.gpu import GPU_WARNING
 
 
@@ -52,7 +52,7 @@ def test_slurm_is_asked_about_a_job_that_has_reported_no_outcome(
         for answer, silence, state in cases:
             squeue.write_text(f"#!/bin/sh\n{answer}\n")
             squeue.chmod(0o755)
-            status = JobStatus(token.name, "job.log", "node7", 1, "17", 0.0, time.time() - silence)
+            status = JobStatus(name, token.name, "job.log", "node7", 1, "17", 0.0, time.time() - silence)
             plan.layout.job_status(name).write_text(json.dumps(asdict(status)))
             assert job_states(plan, str(path))[name].state == state, answer
 

@@ -6,19 +6,16 @@ file tells how far it is or how it ended.
 
 import shlex
 import socket
-import statistics
-import time
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
-from datetime import timedelta
 from functools import cache, partial
 from pathlib import Path
 from typing import Literal
 
 import psutil
 
-from pipeline_lib.artifacts.job_status import JobStatus, read_job_status
+from pipeline_lib.artifacts.job_status import SILENCE_SECONDS, JobStatus, format_duration, read_job_status, time_left
 from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.config.experiments import IMPORTED
 from pipeline_lib.download.summary import describe_changes, describe_failures
@@ -36,7 +33,6 @@ State = Literal["failed", "running", "queued", "stale", "pending", "done"]
 
 # A stage takes the first of these states that any of its jobs has.
 _STATES: tuple[State, ...] = ("failed", "running", "queued", "stale", "pending", "done")
-_SILENCE_SECONDS = 600
 _MAX_SHOWN = 3
 _MAX_ERROR_LINES = 12
 _DOWNLOADS = "downloads/"
@@ -164,16 +160,13 @@ def _is_configured(reruns: Reruns, name: str) -> bool:
     return True
 
 
-def _stage_name(name: str) -> str:
+def stage_name(name: str) -> str:
+    """Return the name under which an artifact is listed. All shards of a folder have the same one."""
     folder, _, file = name.rpartition("/")
     if file.endswith(".strength.parquet"):
         return f"{folder} (strength)"
     is_main_file = not name.startswith(("report/", IMPORTED)) and not file.startswith(("retrieval", "features"))
     return folder if is_main_file else name
-
-
-def _duration(seconds: float) -> str:
-    return str(timedelta(seconds=round(seconds)))
 
 
 class _Activity:
@@ -199,7 +192,7 @@ class _Activity:
         if states is None:
             return ""
         # Many clusters hide the jobs of other users.
-        has_ended = user == user_name() and time.time() - status.updated > _SLURM_MEMORY_SECONDS
+        has_ended = user == user_name() and status.silence > _SLURM_MEMORY_SECONDS
         return states.get(status.slurm_job, "ENDED" if has_ended else "")
 
     def is_running(self, status: JobStatus) -> bool:
@@ -211,7 +204,7 @@ class _Activity:
             return False
         if status.host != socket.gethostname():
             # A command that runs a single job has no invocation.
-            is_recent = not status.log and time.time() - status.updated < _SILENCE_SECONDS
+            is_recent = not status.log and status.silence < SILENCE_SECONDS
             return invocation is not None or is_recent
         try:
             process = psutil.Process(status.pid)
@@ -222,19 +215,10 @@ class _Activity:
             return invocation is not None and not invocation.is_inspectable
 
 
-def _progress(status: JobStatus) -> str:
-    return f"{status.count:,}/{status.total:,} {status.unit}" if status.total else ""
-
-
 def _running_job(name: str, status: JobStatus) -> JobState:
-    silence = time.time() - status.updated
-    details = [_progress(status) or "starting", f"on {status.host}"]
-    if status.slurm_job:
-        details.append(f"SLURM job {status.slurm_job}")
-    if silence > _SILENCE_SECONDS:
-        details.append(f"no progress reported for {_duration(silence)}")
-    seconds_left = None if status.seconds_left is None else max(0.0, status.seconds_left - silence)
-    return JobState(name, "running", ", ".join(details), seconds_left, status.log or None, warnings=status.warnings)
+    place = f"on {status.host}, SLURM job {status.slurm_job}" if status.slurm_job else f"on {status.host}"
+    detail = f"{status.describe()}, {place}"
+    return JobState(name, "running", detail, status.seconds_left_now, status.log or None, warnings=status.warnings)
 
 
 def _last_error(log: Path) -> str:
@@ -257,7 +241,7 @@ def _failed_job(layout: Layout, name: str, status: JobStatus, activity: _Activit
     return JobState(name, "failed", detail, log=status.log or None, debug_command=command, warnings=status.warnings)
 
 
-def _reason(reruns: Reruns, name: str) -> str:
+def stale_reason(reruns: Reruns, name: str) -> str:
     """Say why an existing result is not up to date."""
     decision = reruns.decide(name)
     if decision.action == "restore":
@@ -265,7 +249,7 @@ def _reason(reruns: Reruns, name: str) -> str:
         return f"the result for this configuration can be {source}"
     if decision.reason:
         return decision.reason
-    inputs = dict.fromkeys(_stage_name(other) for other in reruns.upstream(name) if not reruns.decide(other).result)
+    inputs = dict.fromkeys(stage_name(other) for other in reruns.upstream(name) if not reruns.decide(other).result)
     return f"depends on {first_few(inputs, 2, ', ')}, which must run first" if inputs else "no job has recorded it"
 
 
@@ -282,7 +266,7 @@ def _unfinished_job(layout: Layout, name: str, activity: _Activity) -> JobState:
     if writers:
         return JobState(name, "queued")
     if status and status.outcome == "stopped":
-        return JobState(name, "pending", f"interrupted after {_progress(status)}" if status.total else "interrupted")
+        return JobState(name, "pending", f"interrupted after {status.counter}" if status.total else "interrupted")
     return JobState(name, "pending")
 
 
@@ -297,7 +281,7 @@ def _job_state(reruns: Reruns, name: str, is_needed: bool, activity: _Activity) 
 
     job = _unfinished_job(reruns.layout, name, activity)
     if job.state == "pending" and (reruns.layout.root / name).exists():
-        return JobState(name, "stale", "; ".join(filter(None, [_reason(reruns, name), job.detail])))
+        return JobState(name, "stale", "; ".join(filter(None, [stale_reason(reruns, name), job.detail])))
     return job
 
 
@@ -335,27 +319,18 @@ def _download_state(plan: Plan, name: str, activity: _Activity) -> JobState:
     return JobState(name, "stale" if changes else "done", changes)
 
 
-def _seconds_left(jobs: Sequence[JobState], durations: Sequence[float]) -> float | None:
+def _seconds_left(jobs: Sequence[JobState], activity: _Activity) -> float | None:
     """Estimate a stage's time left, assuming that as many of its jobs keep running at once as do now."""
-    running = [job.seconds_left for job in jobs if job.state == "running"]
-    known = [seconds for seconds in running if seconds is not None]
-    num_unknown = len(running) - len(known) + sum(job.state == "queued" for job in jobs)
-    if not running or (num_unknown and not durations):
+    num_running = sum(job.state == "running" for job in jobs)
+    if not num_running:
         return None
-    total = sum(known) + (num_unknown * statistics.fmean(durations) if num_unknown else 0.0)
-    return max([*known, total / len(running)])
-
-
-def _in_order(reruns: Reruns, names: Sequence[str]) -> list[str]:
-    """Sort artifacts by the length of their longest chain of inputs, and then by name."""
-    depths: dict[str, int] = {}
-
-    def depth(name: str) -> int:
-        if name not in depths:
-            depths[name] = 1 + max(map(depth, reruns.upstream(name)), default=0)
-        return depths[name]
-
-    return sorted(names, key=lambda name: (depth(name), name))
+    statuses = {}
+    for job in jobs:
+        status = activity.status(job.name)
+        if status and (job.state == "running" or (job.state == "done" and status.has_succeeded)):
+            statuses[job.name] = status
+    names = [job.name for job in jobs if job.state == "queued" or job.name in statuses]
+    return time_left(dict.fromkeys(names, "stage"), statuses, num_running).seconds
 
 
 def _started_downloads(reruns: Reruns, names: Sequence[str]) -> list[str]:
@@ -375,7 +350,7 @@ def _all_jobs(reruns: Reruns, paths: Sequence[Path], activity: _Activity) -> Ite
     imports = [name for name in requested if name.startswith(IMPORTED)]
     reruns.request([layout.root / name for name in requested if name not in downloads + imports])
     planned = reruns.planned_jobs()
-    names = _in_order(reruns, reruns.closure(reruns.requested))
+    names = reruns.in_order(reruns.closure(reruns.requested))
 
     for name in dict.fromkeys(downloads + _started_downloads(reruns, names)):
         yield _download_state(reruns.plan, name, activity), "fetch_videos"
@@ -397,22 +372,15 @@ def workflow_status(reruns: Reruns, paths: Sequence[Path]) -> Status:
 
     jobs = defaultdict(list)
     rules = {}
-    durations = defaultdict(list)
     for job, rule in _all_jobs(reruns, paths, activity):
-        name = job.name
-        jobs[_stage_name(name)].append(job)
-        rules[_stage_name(name)] = rule
-        status = activity.status(name)
-        if status and status.outcome == "done":
-            durations[_stage_name(name)].append(status.seconds)
-        elif status and job.seconds_left is not None:
-            durations[_stage_name(name)].append(time.time() - status.started + job.seconds_left)
+        jobs[stage_name(job.name)].append(job)
+        rules[stage_name(job.name)] = rule
 
     stages = []
     for name, members in jobs.items():
         tally = Counter(job.state for job in members)
         counts = {state: tally[state] for state in _STATES if tally[state]}
-        seconds_left = _seconds_left(members, durations[name])
+        seconds_left = _seconds_left(members, activity)
         stages.append(StageState(name, rules[name], next(iter(counts)), counts, seconds_left, members))
     active = [invocation.describe() for invocation in activity.invocations]
     return Status(str(layout.root.absolute()), active, reruns.jobs.unscanned, stages)
@@ -426,8 +394,8 @@ def _stage_row(stage: StageState) -> list[str]:
         details = []
     if len(stage.counts) > 1:
         details.insert(0, ", ".join(f"{count} {state}" for state, count in stage.counts.items() if state != "done"))
-    if stage.seconds_left is not None:
-        details.insert(0, f"about {_duration(stage.seconds_left)} left")
+    if len(stage.jobs) > 1 and stage.seconds_left is not None:
+        details.insert(0, f"about {format_duration(stage.seconds_left)} left")
     num_done = f"{stage.counts.get('done', 0)}/{len(stage.jobs)}"
     return [stage.name, stage.state, num_done, "; ".join(filter(None, details))]
 
@@ -465,7 +433,7 @@ def stale_warning(plan: Plan, target: str) -> str:
     reruns = Reruns(plan)
     try:
         names = reruns.pending(map(reruns.jobs.name, plan.report_inputs(target)))
-        reasons = {_stage_name(name): _reason(reruns, name) for name in _in_order(reruns, names)}
+        reasons = {stage_name(name): stale_reason(reruns, name) for name in reruns.in_order(names)}
     except UserError as error:
         return f"warning: It could not be checked whether these results are up to date. {error}"
     if not reasons:
