@@ -21,6 +21,7 @@ from pipeline_lib.config.motions import METHODS
 from pipeline_lib.config.proposals import PersonDetector, TorchvisionDetector
 from pipeline_lib.config.registry import streams
 from pipeline_lib.config.root import Hardware
+from pipeline_lib.config.stage_modules import is_capturable
 from pipeline_lib.datasets.annotation_files import annotation_paths, read_listing
 from pipeline_lib.datasets.matching import apply_filter
 from pipeline_lib.datasets.schema import all_keyframes
@@ -360,12 +361,9 @@ def _training(plan: Plan, replicate: Replicate, num_replicates: int, speeds: Spe
         stage.cpu_hours = (
             clips * recipe.sampling.num_frames * (has_rgb + replicate.reads_motion) / speeds.core_frames / 3600
         )
-    if speeds and speeds.graph_teraflops:
-        from pipeline_lib.training.train import is_capturable
-
-        if is_capturable(replicate.training):
-            speeds = replace(speeds, gpu_teraflops=speeds.graph_teraflops)
-            stage.basis += ", CUDA graph"
+    if speeds and speeds.graph_teraflops and is_capturable(replicate.training):
+        speeds = replace(speeds, gpu_teraflops=speeds.graph_teraflops)
+        stage.basis += ", CUDA graph"
     return _with_hours(stage, gmacs * clips, speeds)
 
 

@@ -23,7 +23,6 @@ from torch import nn
 from torch.utils.checkpoint import checkpoint
 
 from pipeline_lib.artifacts.atomic import write_bytes, write_json
-from pipeline_lib.artifacts.fingerprint import PLUGIN_PREFIX
 from pipeline_lib.artifacts.layout import SPECIFICATION, TRAINING_LOG, WEIGHTS, Layout
 from pipeline_lib.artifacts.ledger import claim
 from pipeline_lib.artifacts.manifest_summary import read_summary
@@ -40,7 +39,7 @@ from pipeline_lib.config.inference import InferenceConfig
 from pipeline_lib.config.job_specs import TrainingSpec
 from pipeline_lib.config.registry import streams
 from pipeline_lib.config.root import Hardware
-from pipeline_lib.config.stage_modules import training_modules
+from pipeline_lib.config.stage_modules import is_capturable, training_modules
 from pipeline_lib.loading.batches import input_clip, to_model_input
 from pipeline_lib.loading.index import ClipIndex
 from pipeline_lib.loading.sampling import INITIALIZATION, generator
@@ -490,12 +489,6 @@ def _build_module(
     elif momentum := batch_norm.adapt_momentum(module, recipe.num_steps):
         ranks.log(f"BatchNorm momentum raised to {momentum:.2g}, so that the statistics converge in this short run")
     return module
-
-
-def is_capturable(spec: TrainingSpec) -> bool:
-    """Return whether the settings allow a CUDA graph. A plug-in may keep state in Python, which a replay would skip."""
-    has_plugins = any(name.startswith(PLUGIN_PREFIX) for name in training_modules(spec))
-    return spec.hardware.cuda_graph and spec.objective.is_capturable and not has_plugins
 
 
 def _keeps_activations(
