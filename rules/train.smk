@@ -1,6 +1,6 @@
 """Train the models. All stages share one trainer, but each has its own rule so that it can be configured by name."""
 
-from pipeline_lib.config.experiments import PUBLISHERS
+from pipeline_lib.config.experiments import CHECKPOINT_FILES, PUBLISHERS
 
 IMPORT_LOG = str(LAYOUT.log("weights", "{source}"))
 
@@ -12,7 +12,7 @@ rule import_weights:
     log:
         IMPORT_LOG,
     wildcard_constraints:
-        source=rf"(?:{one_of(PUBLISHERS)})\w+",
+        source=rf"(?:{one_of([*PUBLISHERS, CHECKPOINT_FILES])})\w+",
     # Compute nodes are often offline.
     localrule: True
     conda:

@@ -3,7 +3,7 @@
 import logging
 from contextlib import nullcontext
 from pathlib import Path
-from typing import Annotated, Literal
+from typing import Annotated
 
 from typer import Argument, Option
 
@@ -105,13 +105,6 @@ def import_weights(
     ] = None,
     model: Annotated[str | None, Option(help="Video model to load it into.", show_default="the source's")] = None,
     option: Annotated[list[str] | None, Option(metavar="KEY=VALUE", help="Model option. Can be repeated.")] = None,
-    modality: Annotated[
-        Literal["rgb", "flow"] | None,
-        Option(
-            help="The input modality. `flow` averages an RGB model's first convolution over its input channels.",
-            show_default="the checkpoint's",
-        ),
-    ] = None,
     offline: Annotated[bool, Option("--offline", help="Never download.")] = False,
     root: common.Root = common.DEFAULT_ROOT,
 ) -> None:
@@ -130,4 +123,4 @@ def import_weights(
     # An active run may be waiting for a new file, so only replacing a file can conflict with it.
     output = output or Layout(root).imported(source)
     with registered_command(Layout.above(output) or Layout(root), [], output) if output.exists() else nullcontext():
-        stage.run(source, root, output, file, model, options, modality, offline)
+        stage.run(source, root, output, file, model, options, offline)

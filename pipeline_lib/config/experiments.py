@@ -29,11 +29,24 @@ RANDOM = "random"
 IMAGENET = "imagenet"
 IMPORTED = "imported/"
 """Values of ``init_from`` that are not experiments. ``IMPORTED`` is the name prefix of imported weights."""
+CHECKPOINT_FILES = "files/"
+"""The name prefix, after ``IMPORTED``, of the weights that are converted from a user's checkpoint file."""
+
+
+def is_checkpoint_file(init_from: str) -> bool:
+    """Return whether a value of ``init_from`` is the path of a file, rather than a name."""
+    if init_from.startswith(IMPORTED):
+        return False
+    return "." in init_from or ("/" in init_from and not init_from.startswith(PUBLISHERS))
 
 
 def qualify_weights_name(init_from: str) -> str:
-    """Prefix the name of public pretrained weights with ``imported/``. Return other names unchanged."""
-    return f"{IMPORTED}{init_from}" if init_from.startswith(PUBLISHERS) else init_from
+    """Prefix the name of public pretrained weights with ``imported/``. Return other values unchanged."""
+    is_published = init_from.startswith(PUBLISHERS) and not is_checkpoint_file(init_from)
+    return f"{IMPORTED}{init_from}" if is_published else init_from
+
+
+InitialWeights = Annotated[str, AfterValidator(qualify_weights_name)]
 
 
 def check_not_imported(name: str) -> None:
@@ -71,12 +84,14 @@ class Experiment(Section):
     objective: Objective = Classification()
     teacher: str | None = None
     """Experiment whose trained model is the frozen teacher."""
-    init_from: Annotated[str, AfterValidator(qualify_weights_name)] = RANDOM
+    init_from: InitialWeights = RANDOM
     """Initial weights: ``random``; ``imagenet`` (the pretrained 2D counterpart, inflated to 3D, unless the top-level
-    ``init_from`` overrides it); the name of an experiment; or ``imported/NAME``. The name of public pretrained weights,
-    such as ``torchvision/s3d``, is short for ``imported/torchvision/s3d``."""
-    flow_init_from: str | None = None
-    """With ``rgb+flow``: experiment whose weights initialize the flow stream. If null, it is initialized randomly."""
+    ``init_from`` overrides it); published weights, such as ``torchvision/s3d``; the path of a checkpoint file; the name
+    of an experiment; or ``imported/NAME``. If the weights are for another modality, their first convolution is
+    converted."""
+    flow_init_from: InitialWeights | None = None
+    """With ``rgb+flow``: the initial weights of the flow stream, in any form of ``init_from`` except ``imagenet``. If
+    null, the stream is initialized randomly."""
     splits: list[int] = [1]
     seeds: list[NonNegativeInt] = [0]
     train_fraction: PositiveFraction = 1.0

@@ -61,12 +61,16 @@ def incompatibilities(model: ModelConfig, modality: str, source: ModelConfig, so
     """
     options = model.parsed_options
     source_options = source.parsed_options
+    # The first convolution can be converted between RGB and flow, unless the model has another stem for each.
+    can_convert = not options.takes_pairs and "rgb+flow" not in (modality, source_modality)
     if type(options) is not type(source_options) and options.inner_backbone:
         options, modality = options.inner_backbone
+        can_convert = False
     if type(options) is not type(source_options):
         return [f"{source.name} is not in the same model family as {model.name}"]
+
     reasons = _differences(source_options, options, options.shapes)
-    if source_modality != modality:
+    if source_modality != modality and not can_convert:
         reasons.append(f"its input is {source_modality}, not {modality}")
     return reasons
 

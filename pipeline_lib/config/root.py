@@ -21,6 +21,7 @@ from pipeline_lib.config.experiments import (
     EvalConfig,
     Experiment,
     Target,
+    is_checkpoint_file,
     qualify_weights_name,
 )
 from pipeline_lib.config.paper_tables import PaperTable
@@ -111,8 +112,8 @@ class Config(Section):
     init_from: str = IMAGENET
     """What an experiment's ``init_from: imagenet`` resolves to.
 
-    ``imagenet``: pretrained weights of the model's 2D counterpart. ``random``: train from scratch. ``imported/NAME``:
-    your own weights (docs/models.md).
+    ``imagenet``: pretrained weights of the model's 2D counterpart. ``random``: train from scratch. You can also
+    name published weights or a checkpoint file (docs/models.md).
     """
     debug_scale: PositiveFraction = 1.0
     """Multiplies every recipe's steps and batch size, for quick test runs."""
@@ -200,8 +201,9 @@ class Config(Section):
     @classmethod
     def _check_init_from(cls, value: str) -> str:
         init_from = qualify_weights_name(value)
-        if init_from not in (RANDOM, IMAGENET) and not init_from.startswith(IMPORTED):
-            raise ValueError(f"{value!r}: write random, imagenet, or imported/NAME (weights made by `weights import`)")
+        is_pretrained = init_from.startswith(IMPORTED) or is_checkpoint_file(init_from)
+        if init_from not in (RANDOM, IMAGENET) and not is_pretrained:
+            raise ValueError(f"{value!r}: write random, imagenet, the name of published weights, or a checkpoint file")
         return init_from
 
 

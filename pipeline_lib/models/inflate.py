@@ -28,7 +28,7 @@ def inflate(image: Mapping[str, Tensor], network: VideoNetwork) -> dict[str, Ten
       ReLU in between, the result only approximates the 2D model.
     - If frames are stacked as channels (R(2+1)D, section 3.1), the filter is repeated for each frame and divided by the
       number of frames.
-    - If the number of input channels differs (flow), the stem is averaged with ``average_stem``.
+    - For a flow model, the first convolution is converted with ``convert_stem``.
 
     The result has the video model's keys, without the head and the keys matched by ``is_video_only``. Tensors that do
     not fit keep their key or shape, so that loading reports them.
@@ -37,9 +37,7 @@ def inflate(image: Mapping[str, Tensor], network: VideoNetwork) -> dict[str, Ten
     image = _rename_resnet_keys(
         model_state, {name: tensor for name, tensor in image.items() if not name.startswith("head.")}
     )
-    stem = next(name for name, tensor in model_state.items() if tensor.dim() == 5)
-    if stem in image and network.input.channels != len(image.get("input_scale", torch.ones(3))):
-        image = average_stem(image, network.input.channels, stem)
+    image = convert_stem(image, network)
     inflated = dict(image)
     for name, reference in model_state.items():
         if ".temporal.conv.weight" in name:
@@ -86,23 +84,30 @@ def _inflate_tensor(tensor: Tensor, reference: Tensor, is_factorized: bool) -> T
     return tensor
 
 
-def average_stem(state: Mapping[str, Tensor], in_channels: int, stem: str) -> dict[str, Tensor]:
-    """Adapt the stem to another modality by averaging its kernel over the input channels.
+def convert_stem(state: Mapping[str, Tensor], network: VideoNetwork) -> dict[str, Tensor]:
+    """Adapt weights to a model of another modality, by averaging the first kernel over its input channels.
 
     This is TSN's cross-modality pretraining (Wang et al. 2016, section 3.2). S3D-G (Table 4) initializes flow models
     from ImageNet but does not say how.
 
     Args:
-        state: The RGB model's state dict.
-        in_channels: Channels of the new modality.
-        stem: Key of the first kernel.
+        state: A state dict with the keys of ``network``.
+        network: The model that will load the result. It is not changed.
 
     Returns:
-        A new state dict, whose input normalization is the identity.
+        A new state dict. If the modality differs, its input normalization is the identity.
     """
-    adapted = dict(state)
-    kernel = state[stem].mean(1, keepdim=True)
-    adapted[stem] = kernel.repeat_interleave(in_channels, dim=1)
-    adapted["input_scale"] = torch.ones(in_channels)
-    adapted["input_shift"] = torch.zeros(in_channels)
-    return adapted
+    source_channels = len(state["input_scale"]) if "input_scale" in state else 3
+    in_channels = network.input.channels
+    stem = next((name for name, tensor in network.state_dict().items() if tensor.dim() in (4, 5)), None)
+    if source_channels == in_channels or stem not in state or state[stem].shape[1] % source_channels:
+        return dict(state)
+
+    # If frames are stacked as channels, each frame keeps its own filter.
+    kernel = state[stem].unflatten(1, (source_channels, -1)).mean(1)
+    return {
+        **state,
+        stem: torch.cat([kernel] * in_channels, dim=1),
+        "input_scale": torch.ones(in_channels),
+        "input_shift": torch.zeros(in_channels),
+    }

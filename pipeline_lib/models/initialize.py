@@ -1,17 +1,19 @@
 """Initialize a model from another run or a pretrained checkpoint."""
 
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 
-from torch import nn
+from torch import Tensor, nn
 
 from pipeline_lib.config.inference import InferenceConfig
 from pipeline_lib.models.base import VideoNetwork
-from pipeline_lib.models.inflate import inflate, is_video_only
+from pipeline_lib.models.inflate import convert_stem, inflate, is_video_only
 from pipeline_lib.models.io import load_weights
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.names import as_words
+
+_MAX_LISTED_TENSORS = 20
 
 
 def _normalized(name: str) -> str:
@@ -37,9 +39,9 @@ def match_classes(classes: Sequence[str], model_classes: Sequence[str]) -> dict[
 def initialize(network: nn.Module, path: Path, classes: Sequence[str] = ()) -> list[str]:
     """Load initial weights from another run or a pretrained checkpoint, and return the keys that were not loaded.
 
-    2D weights are inflated. The classifier keeps its random init if the checkpoint has none or names other ``classes``,
-    even if their number matches. So do ``added_parts`` (e.g. a flow predictor) and layers that image models lack (e.g.
-    gates).
+    2D weights are inflated, and the first convolution is converted if the weights are for another modality. The
+    classifier keeps its random init if the checkpoint has none or names other ``classes``, even if their number
+    matches. So do ``added_parts`` (e.g. a flow predictor) and layers that image models lack (e.g. gates).
 
     Args:
         network: The model to load into.
@@ -50,38 +52,85 @@ def initialize(network: nn.Module, path: Path, classes: Sequence[str] = ()) -> l
         UserError: If the file is for another architecture.
     """
     tensors, metadata = load_weights(path)
+    config = InferenceConfig.from_metadata(metadata, path) if "config" in metadata else None
+    try:
+        tensors = transferable_tensors(tensors, config, network, classes)
+    except UserError as error:
+        raise UserError(f"init_from: {path} is for a different model. {error}") from None
+
+    network.load_state_dict(tensors, strict=False)
+    return sorted(set(network.state_dict()) - set(tensors))
+
+
+def transferable_tensors(
+    tensors: Mapping[str, Tensor], config: InferenceConfig | None, network: nn.Module, classes: Sequence[str] = ()
+) -> dict[str, Tensor]:
+    """Return the tensors that ``initialize`` loads into a model, in the model's shapes.
+
+    Raises:
+        UserError: With a list of the tensors that do not fit.
+    """
     # The source run's task head does not transfer.
     tensors = {name: tensor for name, tensor in tensors.items() if not name.startswith("aux_head.")}
-    config = InferenceConfig.from_metadata(metadata, path) if "config" in metadata else None
+    # A model that extends another one can be initialized from the smaller model's weights.
+    added_parts = getattr(network, "added_parts", ())
     is_image = config is not None and config.two_dimensional
     if is_image:
         assert isinstance(network, VideoNetwork)
         tensors = inflate(tensors, network)
+    elif isinstance(network, VideoNetwork) and "input_scale" not in added_parts:
+        tensors = convert_stem(tensors, network)
 
-    model_state = network.state_dict()
     source_classes = config and config.classes
     if classes and source_classes and not same_classes(source_classes, classes):
         tensors = {name: tensor for name, tensor in tensors.items() if not name.startswith("head.")}
 
-    mismatched = [
-        name for name, tensor in tensors.items() if name in model_state and model_state[name].shape != tensor.shape
-    ]
-    missing = sorted(set(model_state) - set(tensors))
-    # A model that extends another one can be initialized from the smaller model's weights.
-    optional_prefixes = ("head.", *getattr(network, "added_parts", ()))
+    model_state = network.state_dict()
 
-    def may_differ(name: str) -> bool:
-        return name in model_state and (name.startswith(optional_prefixes) or (is_image and is_video_only(name)))
+    def is_required(name: str) -> bool:
+        return not name.startswith(("head.", *added_parts)) and not (is_image and is_video_only(name))
 
-    incompatible = sorted(name for name in {*(set(model_state) ^ set(tensors)), *mismatched} if not may_differ(name))
-    if incompatible:
+    shared = [name for name in tensors if name in model_state]
+    mismatched = {name for name in shared if tensors[name].shape != model_state[name].shape}
+    problem = describe_mismatch(
+        missing=[name for name in model_state if name not in tensors and is_required(name)],
+        unexpected=[name for name in tensors if name not in model_state],
+        misshaped={name: (tensors[name], model_state[name]) for name in sorted(mismatched) if is_required(name)},
+    )
+    if problem:
         raise UserError(
-            f"init_from: {path} is for a different model: {summarize_keys(incompatible)} differ. Its family and "
-            "options (width, norm_scale, …) must be those of the source; only the number of classes may differ."
+            "The model's family and options (width, norm_scale, …) must be those of the checkpoint; only the number of "
+            f"classes may differ.\n{problem}"
         )
+    return {name: tensors[name] for name in shared if name not in mismatched}
 
-    network.load_state_dict({name: tensor for name, tensor in tensors.items() if name not in mismatched}, strict=False)
-    return sorted([*mismatched, *missing])
+
+def describe_mismatch(
+    missing: Sequence[str], unexpected: Sequence[str], misshaped: Mapping[str, tuple[Tensor, Tensor]]
+) -> str:
+    """List the tensors in which a checkpoint and a model differ, one per line. Return "" if there are none.
+
+    Args:
+        missing: The keys that only the model has.
+        unexpected: The keys that only the checkpoint has.
+        misshaped: The checkpoint's and the model's tensor, for each key whose shapes differ.
+    """
+    shapes = []
+    for name, (tensor, reference) in misshaped.items():
+        shapes.append(f"{name}: {tuple(tensor.shape)} in the file, {tuple(reference.shape)} here")
+
+    lines = []
+    for title, keys in (
+        ("missing (the network has them, the file does not)", missing),
+        ("unexpected (the file has them, the network does not)", unexpected),
+        ("of another shape", shapes),
+    ):
+        if keys:
+            lines.append(f"{len(keys)} {title}:")
+            lines += [f"  {key}" for key in keys[:_MAX_LISTED_TENSORS]]
+        if len(keys) > _MAX_LISTED_TENSORS:
+            lines.append(f"  and {len(keys) - _MAX_LISTED_TENSORS} more")
+    return "\n".join(lines)
 
 
 def summarize_keys(names: Sequence[str]) -> str:

@@ -17,7 +17,7 @@ from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.artifacts.ledger import read_state
 from pipeline_lib.artifacts.provenance import read_record
 from pipeline_lib.config.data import MAX_AUTO_SHARDS, DatasetConfig, Filter, missing_data
-from pipeline_lib.config.experiments import Ensemble, Experiment, Target, check_not_imported, member_name
+from pipeline_lib.config.experiments import IMPORTED, Ensemble, Experiment, Target, check_not_imported, member_name
 from pipeline_lib.config.job_specs import (
     DownloadSpec,
     FramesSpec,
@@ -29,6 +29,7 @@ from pipeline_lib.config.job_specs import (
     ReportSpec,
 )
 from pipeline_lib.config.merge import Sources
+from pipeline_lib.config.models import ModelConfig
 from pipeline_lib.config.proposals import PersonDetector
 from pipeline_lib.config.root import SELECTED, Config
 from pipeline_lib.datasets.annotation_files import annotation_paths, read_lines, read_listing
@@ -276,6 +277,18 @@ class Plan:
             f"There is no such run: experiments.{experiment} has the splits "
             f"{self._numbers(experiment, 'splits')} and the seeds {self._numbers(experiment, 'seeds')}."
         )
+
+    def checkpoint_file(self, name: str) -> tuple[Path, ModelConfig] | None:
+        """Return the user's file that the weights ``imported/NAME`` are converted from, and the model they are for.
+
+        Returns:
+            None unless a replicate that has been planned starts from such a file.
+        """
+        for replicate in itertools.chain.from_iterable(self._replicates.values()):
+            for start in replicate.imported_starts if isinstance(replicate.entry, Experiment) else ():
+                if start.name == IMPORTED + name and start.file is not None:
+                    return start.file, replicate.named_model
+        return None
 
     # Specs of the data stages
 

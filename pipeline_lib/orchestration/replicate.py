@@ -5,10 +5,21 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
+from pipeline_lib.artifacts.checksums import cached_file_digest, digest
 from pipeline_lib.artifacts.layout import Layout, shard_names
-from pipeline_lib.config.experiments import IMAGENET, IMPORTED, RANDOM, Ensemble, Experiment, member_name
+from pipeline_lib.config.base import non_default
+from pipeline_lib.config.experiments import (
+    CHECKPOINT_FILES,
+    IMAGENET,
+    IMPORTED,
+    RANDOM,
+    Ensemble,
+    Experiment,
+    is_checkpoint_file,
+    member_name,
+)
 from pipeline_lib.config.job_specs import EnsembleSpec, EvaluationSpec, FeaturesSpec, TrainingSpec
 from pipeline_lib.config.model_options import ImageNet
 from pipeline_lib.config.model_registry import resolve
@@ -23,6 +34,22 @@ from pipeline_lib.utils.errors import UserError
 def with_catalog_options(model: ModelConfig) -> ModelConfig:
     """Fill in a model's registered options, so that editing the registry changes the spec."""
     return ModelConfig(name=model.name, options=resolve(model.name)[1] | model.options)
+
+
+class ImportedStart(NamedTuple):
+    """Pretrained weights that initialize one stream of a model.
+
+    Attributes:
+        key: The configuration key that asks for them.
+        name: Their name, ``imported/NAME``.
+        modality: The input of the stream.
+        file: The user's checkpoint that they are converted from, if there is one.
+    """
+
+    key: str
+    name: str
+    modality: str
+    file: Path | None
 
 
 @dataclass(frozen=True)
@@ -124,9 +151,9 @@ class Replicate:
 
     @cached_property
     def flow_init_from(self) -> "Replicate | None":
-        """The replicate that initializes the flow stream; None if there is no such stream or it starts from scratch."""
-        name = self.trained.flow_init_from
-        return None if name is None else self._source(name)
+        """The replicate that initializes the flow stream; None if it has none, or random or imported weights."""
+        name = self.trained.flow_init_from or RANDOM
+        return self._source(name) if name in self.configuration.experiments else None
 
     @property
     def imagenet(self) -> ImageNet | None:
@@ -138,20 +165,52 @@ class Replicate:
         return self.trained.model.parsed_options.imagenet
 
     @property
+    def _configured_start(self) -> str:
+        """``init_from``, with ``imagenet`` replaced by the weights that it stands for."""
+        if self.trained.init_from != IMAGENET:
+            return self.trained.init_from
+        return self.configuration.init_from if self.imagenet is None else IMPORTED + self.imagenet.source
+
+    def _weights_name(self, init_from: str) -> str:
+        """Resolve a value of ``init_from`` to the name of a replicate, of imported weights, or ``random``."""
+        if init_from in self.configuration.experiments:
+            return str(self._source(init_from))
+        if not is_checkpoint_file(init_from):
+            return init_from
+        # The name depends on the content, so moving the file retrains nothing, and replacing it does.
+        content = cached_file_digest(Path(init_from).expanduser())
+        return IMPORTED + CHECKPOINT_FILES + digest([content, non_default(self.named_model)])[:16]
+
+    @cached_property
     def first_weights(self) -> str:
         """The resolved value of ``init_from``: the name of a replicate, of imported weights, or ``random``."""
-        if self.init_from is not None:
-            return str(self.init_from)
-        if self.imagenet is not None:
-            return IMPORTED + self.imagenet.source
-        return self.configuration.init_from if self.trained.init_from == IMAGENET else self.trained.init_from
+        return self._weights_name(self._configured_start)
+
+    @cached_property
+    def imported_starts(self) -> list[ImportedStart]:
+        """The pretrained weights that the streams of the model start from directly."""
+        experiment = self.trained
+        key = f"experiments.{self.experiment}"
+        is_global = experiment.init_from == IMAGENET and self.configuration.init_from != IMAGENET
+        configured = [
+            ("init_from" if is_global else f"{key}.init_from", self._configured_start, streams(experiment.modality)[0]),
+            (f"{key}.flow_init_from", experiment.flow_init_from or RANDOM, "flow"),
+        ]
+
+        starts = []
+        for key, value, modality in configured:
+            name = self._weights_name(value)
+            if name.startswith(IMPORTED):
+                file = Path(value).expanduser() if is_checkpoint_file(value) else None
+                starts.append(ImportedStart(key, name, modality, file))
+        return starts
 
     @property
     def start_in_words(self) -> str:
-        """``init_from`` for display: an experiment, ``imagenet (source)``, imported weights or ``random``."""
-        if self.init_from is not None:
-            return self.init_from.experiment
-        return self.first_weights if self.imagenet is None else f"{IMAGENET} ({self.imagenet.source})"
+        """``init_from`` for display: an experiment, ``imagenet (source)``, imported weights, a file or ``random``."""
+        if self.init_from is None and self.imagenet is not None:
+            return f"{IMAGENET} ({self.imagenet.source})"
+        return self._configured_start
 
     @property
     def named_model(self) -> ModelConfig:
@@ -191,8 +250,8 @@ class Replicate:
     @property
     def imported_weights(self) -> list[str]:
         """The imported weights that the training reads directly, as ``imported/NAME``."""
-        initial = [self.first_weights] if self.first_weights.startswith(IMPORTED) else []
-        return initial + list(self.objective.first_weights.values())
+        names = [start.name for start in self.imported_starts]
+        return list(dict.fromkeys([*names, *self.objective.first_weights.values()]))
 
     @cached_property
     def objective(self) -> Objective:
@@ -316,7 +375,7 @@ class Replicate:
             objective=self.objective,
             teacher=None if self.teacher is None else self.teacher.training,
             init_from=self.first_weights,
-            flow_init_from=None if self.flow_init_from is None else str(self.flow_init_from),
+            flow_init_from=experiment.flow_init_from and self._weights_name(experiment.flow_init_from),
             hardware=self.configuration.hardware,
         )
 

@@ -399,6 +399,10 @@ class Reruns:
     def import_arguments(self, source: str, output: Path, log: str) -> list[str]:
         """Return the arguments of ``python -m pipeline_lib`` that download and convert pretrained weights."""
         command = ["import-weights", "--source", source, "--root", str(self.layout.root)]
+        checkpoint = self.plan.checkpoint_file(source)
+        if checkpoint is not None:
+            file, model = checkpoint
+            command += ["--file", str(file), "--model", model.name, "--options", json.dumps(model.options)]
         return self._unrecorded_arguments(output, log, command)
 
     def _unrecorded_arguments(self, output: Path, log: str, command: Sequence[str]) -> list[str]:

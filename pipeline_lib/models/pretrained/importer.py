@@ -12,6 +12,7 @@ import re
 import zipfile
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -21,16 +22,17 @@ import torch
 from torch import Tensor
 
 from pipeline_lib.artifacts.checksums import file_digest
+from pipeline_lib.artifacts.provenance import read_metadata
 from pipeline_lib.config.data import Motion
 from pipeline_lib.config.inference import InferenceConfig
 from pipeline_lib.config.model_registry import INCEPTION, resolve
-from pipeline_lib.config.models import ModelConfig
+from pipeline_lib.config.models import ModelConfig, inflation_incompatibilities
 from pipeline_lib.models.base import VideoNetwork
 from pipeline_lib.models.build import build_model
-from pipeline_lib.models.inflate import average_stem
-from pipeline_lib.models.io import save_weights
+from pipeline_lib.models.initialize import describe_mismatch, transferable_tensors
+from pipeline_lib.models.io import load_weights, save_weights
 from pipeline_lib.models.pretrained.key_maps import NameMap
-from pipeline_lib.models.pretrained.sources import Source, find_source
+from pipeline_lib.models.pretrained.sources import SOURCES, Source, find_source
 from pipeline_lib.utils.errors import UserError, first_few
 from pipeline_lib.utils.safe_load import ArraysUnpickler
 
@@ -265,11 +267,11 @@ def fit(
         needs_head: If False, the head is neither checked nor returned.
 
     Raises:
-        UserError: With a list of all missing, unexpected and misshaped keys.
+        UserError: With a list of the missing, unexpected and misshaped keys.
     """
     model_state = network.state_dict()
     missing = []
-    misshaped = []
+    misshaped = {}
     state: dict[str, Tensor] = {}
     for name, reference in model_state.items():
         if not needs_head and name.startswith("head."):
@@ -280,7 +282,7 @@ def fit(
             if tensor.squeeze().shape == reference.squeeze().shape:
                 tensor = tensor.reshape(reference.shape)
             if tensor.shape != reference.shape:
-                misshaped.append(f"{name}: {tuple(tensor.shape)} in the file, {tuple(reference.shape)} here")
+                misshaped[name] = (tensor, reference)
             state[name] = tensor.to(reference.dtype)
         elif name.endswith(OPTIONAL):
             state[name] = reference
@@ -288,16 +290,9 @@ def fit(
             missing.append(name)
 
     extra = [name for name in tensors if name not in model_state and not name.endswith("num_batches_tracked")]
-    lines = []
-    for title, keys in (
-        ("missing (the network has them, the file does not)", missing),
-        ("unexpected (the file has them, the network does not)", sorted(unknown) + sorted(extra)),
-        ("of another shape", misshaped),
-    ):
-        if keys:
-            lines += [f"{len(keys)} {title}:", *(f"  {key}" for key in keys)]
-    if lines:
-        raise UserError("\n".join(["the checkpoint does not fit the network.", *lines]))
+    problem = describe_mismatch(missing, sorted(unknown) + sorted(extra), misshaped)
+    if problem:
+        raise UserError(f"the checkpoint does not fit the network.\n{problem}")
     return state
 
 
@@ -331,7 +326,6 @@ def convert(
     *,
     model: str | None = None,
     options: Mapping[str, Any] | None = None,
-    modality: str | None = None,
 ) -> tuple[dict[str, Tensor], InferenceConfig]:
     """Convert a pretrained checkpoint to a state dict for one of this library's models.
 
@@ -342,16 +336,14 @@ def convert(
         tensors: Output of ``read_checkpoint``.
         model: Name of a model in the source's family. Defaults to ``source.model``.
         options: Overrides of the model's options.
-        modality: ``flow`` averages an RGB stem over its channels. Defaults to the checkpoint's own modality. Image
-            models are adapted when they are inflated instead.
 
     Returns:
         The state dict and its inference config, whose ``num_classes`` is None without a classifier.
     """
-    if source.two_dimensional and (model is not None or modality == "flow"):
+    if source.two_dimensional and model is not None:
         raise UserError(
             "these are weights of an image network; one file serves every video network of its family, for RGB and for "
-            "flow, and is inflated where a training starts from it: leave out --model and --modality"
+            "flow, and is inflated where a training starts from it: leave out --model"
         )
     name = model or source.model
     module, _ = resolve(name)
@@ -370,8 +362,8 @@ def convert(
 
     # Only a flow stem has two input channels.
     is_flow = any(tensor.dim() == 5 and tensor.shape[1] == 2 for tensor in renamed.values())
-    if is_flow and "rgb" in (source.modality, modality):
-        raise UserError("this checkpoint takes flow (2 channels), not RGB. Import it as a flow model.")
+    if is_flow and source.modality == "rgb":
+        raise UserError(f"this checkpoint takes flow (2 channels), not RGB, so it is not {source.about}.")
     if not is_flow and source.modality == "flow":
         raise UserError(f"this checkpoint has no flow stem (2 channels), so it is not {source.about}.")
 
@@ -386,14 +378,11 @@ def convert(
         # Our inputs are in [-1, 1]: ((x + 1) / 2 − mean) / std = x · 1/(2 std) + (1/2 − mean) / std.
         state["input_scale"] = 0.5 / std
         state["input_shift"] = (0.5 - mean) / std
-    if modality == "flow" and not is_flow:
-        stem = next(key for key, tensor in state.items() if tensor.dim() == 5)
-        state = average_stem(state, 2, stem)
 
     class_names = classes(source)
     return state, InferenceConfig(
         model=model_config,
-        modality="flow" if is_flow else modality or "rgb",
+        modality="flow" if is_flow else "rgb",
         two_dimensional=source.two_dimensional,
         task="classification" if num_classes else None,
         num_classes=num_classes,
@@ -410,7 +399,6 @@ def import_checkpoint(
     out: Path,
     model: str | None = None,
     options: Mapping[str, Any] | None = None,
-    modality: str | None = None,
 ) -> InferenceConfig:
     """Convert a publisher's checkpoint, save it, and return its inference config.
 
@@ -420,7 +408,6 @@ def import_checkpoint(
         out: The ``.safetensors`` file to write.
         model: A model of the source's family. Defaults to the source's own.
         options: Overrides of the model's options.
-        modality: ``flow`` averages an RGB stem over its channels.
 
     Raises:
         UserError: If the file is unreadable, does not match the model, or has values that are not finite.
@@ -429,7 +416,19 @@ def import_checkpoint(
     file = checkpoint_file(file)
     check_digest(file)
 
-    state, config = convert(source, read_checkpoint(file), model=model, options=options, modality=modality)
+    state, config = convert(source, read_checkpoint(file), model=model, options=options)
+    _save(out, state, config, file, name, source.about)
+    return config
+
+
+def import_file(file: Path, out: Path, model: ModelConfig) -> InferenceConfig:
+    """Convert a user's checkpoint with ``convert_file``, save it, and return its inference config."""
+    state, config = convert_file(file, model)
+    _save(out, state, config, file, file.name, "a checkpoint file")
+    return config
+
+
+def _save(out: Path, state: Mapping[str, Tensor], config: InferenceConfig, file: Path, source: str, about: str) -> None:
     bad_keys = [key for key, tensor in state.items() if not tensor.isfinite().all()]
     if bad_keys:
         raise UserError(
@@ -439,9 +438,71 @@ def import_checkpoint(
 
     metadata = {
         "config": config.model_dump(mode="json"),
-        "source": name,
+        "source": source,
         "source_digest": file_digest(file),
-        "about": source.about,
+        "about": about,
     }
     save_weights(out, state, metadata)
-    return config
+
+
+def convert_file(file: Path, model: ModelConfig) -> tuple[dict[str, Tensor], InferenceConfig]:
+    """Convert a checkpoint of unknown origin to initial weights for a model.
+
+    The file can be one that this library has written, a state dict of the model itself, or a checkpoint with the keys
+    of any published weights of the model's family. In the last case, it is assumed to expect that publisher's input
+    normalization.
+
+    Returns:
+        The state dict and its inference config, in the checkpoint's own modality.
+
+    Raises:
+        UserError: If the file is unreadable, or with a list of the tensors that do not fit the model.
+    """
+    check_digest(file)
+    tensors = read_checkpoint(file)
+    try:
+        if file.suffix == ".safetensors" and "format_version" in read_metadata(file):
+            state, metadata = load_weights(file)
+            config = InferenceConfig.from_metadata(metadata, file)
+        else:
+            state, config = _convert_state_dict(tensors, model)
+        network = build_model(model, config.num_classes or 1, 2 if config.modality == "flow" else 3)
+        transferable_tensors(state, config, network)
+    except UserError as error:
+        raise UserError(f"{file} cannot initialize {model.name}: {error}") from None
+    return state, config
+
+
+def _convert_state_dict(tensors: Mapping[str, Tensor], model: ModelConfig) -> tuple[dict[str, Tensor], InferenceConfig]:
+    """Convert a state dict with the key map that recognizes most of its keys."""
+    in_channels = len(tensors["input_scale"]) if "input_scale" in tensors else 3
+    network = build_model(model, 1, in_channels)
+    num_native_keys = len(tensors.keys() & network.state_dict().keys())
+
+    def num_recognized_keys(source: Source) -> int:
+        return len(rename(tensors, source.name_map)[0])
+
+    is_image = all(tensor.dim() < 5 for tensor in tensors.values())
+    source = max(_related_sources(model, is_image), key=num_recognized_keys, default=None)
+    if source is None or num_recognized_keys(source) <= num_native_keys:
+        # A plain state dict does not name its classes, so its classifier is of no use.
+        state = fit(tensors, network, needs_head=False)
+        return state, InferenceConfig(model=model, modality="flow" if in_channels == 2 else "rgb")
+    if is_image:
+        return convert(source, tensors)
+    return convert(replace(source, modality=None), tensors, model=model.name, options=model.options)
+
+
+def _related_sources(model: ModelConfig, is_image: bool) -> list[Source]:
+    """List the published image or video weights of a model's family, starting with those that match it best."""
+    sources = [source for source in SOURCES.values() if source.two_dimensional == is_image]
+    if not is_image:
+        sources = [source for source in sources if resolve(source.model)[0] == resolve(model.name)[0]]
+        return sorted(sources, key=lambda source: source.model != model.name)
+
+    def num_differences(source: Source) -> int:
+        return len(inflation_incompatibilities(model, ModelConfig(name=source.model, options=source.options or {})))
+
+    family = model.parsed_options.image_family
+    sources = [source for source in sources if ModelConfig(name=source.model).parsed_options.image_family == family]
+    return sorted(sources, key=num_differences)

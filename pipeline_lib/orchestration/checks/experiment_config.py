@@ -2,12 +2,13 @@
 
 import json
 from collections.abc import Collection, Iterator
+from pathlib import Path
 from typing import Any
 
 from pydantic import ValidationError
 
 from pipeline_lib.config.errors import Checked, problems_of
-from pipeline_lib.config.experiments import IMAGENET, IMPORTED, RANDOM, Experiment
+from pipeline_lib.config.experiments import IMAGENET, IMPORTED, RANDOM, Experiment, is_checkpoint_file
 from pipeline_lib.config.model_options import PluginOptions
 from pipeline_lib.config.model_registry import NETWORKS
 from pipeline_lib.config.models import MIN_SIDE, ModelConfig, incompatibilities
@@ -81,8 +82,7 @@ def _reference_problems(experiment: Experiment, config: Config) -> Problems:
     yield from unknown_name("recipe", "recipe", experiment.recipe, config.recipes)
     yield from unknown_name("retrieval", "protocol", experiment.retrieval, config.protocols)
     yield from unknown_name("motion", "motion", experiment.motion, config.motions)
-    for key in ("teacher", "flow_init_from"):
-        yield from unknown_name(key, "experiment", getattr(experiment, key), trained_experiments(config))
+    yield from unknown_name("teacher", "experiment", experiment.teacher, trained_experiments(config))
     for protocol in experiment.protocols:
         yield from unknown_name("protocols", "protocol", protocol, config.protocols)
     for key, model in experiment.networks.items():
@@ -221,11 +221,8 @@ class _Checks:
         init_from = experiment.init_from
         if init_from == IMAGENET and self.options.imagenet is None:
             yield "init_from", f"`{IMAGENET}`: there are no weights of that kind for {self.model_name}."
-        elif "/" not in init_from:
-            valid = [RANDOM, IMAGENET, *trained_experiments(self.config)]
-            yield from unknown_name("init_from", "experiment", init_from, valid)
-        elif not init_from.startswith(IMPORTED):
-            yield "init_from", f"`{init_from}` is neither an experiment nor `{IMPORTED}NAME` (from `weights import`)."
+        for key, name, _ in self._starts():
+            yield from self._unknown_weights(key, name)
         if experiment.flow_init_from is not None and len(self.streams) == 1:
             yield "flow_init_from", "only `modality: rgb+flow` has a flow stream; remove this key."
         if self.recipe.frozen_batch_norm:
@@ -233,6 +230,18 @@ class _Checks:
             for key, name, modality in self._starts():
                 if name == RANDOM or (name == IMAGENET and self.config.init_from == RANDOM):
                     yield key, f"{reason} Name an experiment that sees {modality}, or public weights."
+
+    def _unknown_weights(self, key: str, name: str) -> Problems:
+        if key == "init_from" and name == IMAGENET:
+            name = RANDOM if self.config.init_from == IMAGENET else self.config.init_from
+        if is_checkpoint_file(name):
+            path = Path(name).expanduser()
+            if not path.is_file():
+                hint = "`flowdistill weights list` shows the names of published weights."
+                yield key, f"there is no checkpoint file {path.absolute()}. {hint}"
+        elif not name.startswith(IMPORTED):
+            valid = [RANDOM, *trained_experiments(self.config)]
+            yield from unknown_name(key, "experiment", name, [*valid, IMAGENET] if key == "init_from" else valid)
 
     def _starts(self) -> Iterator[tuple[str, str, str]]:
         """Yield the key, the initial weights and the modality of each stream."""
@@ -248,6 +257,11 @@ class _Checks:
             source = self._source(name)
             if source and self.recipe.steps == 0 and not source.objective.has_classifier:
                 yield key, f"`{name}` has no video classifier. Choose a recipe with more than 0 steps to train one."
+            if source and self.recipe.steps == 0 and source.modality != modality:
+                yield (
+                    key,
+                    f"`{name}` sees {source.modality}. Choose a recipe with more than 0 steps to adapt it.",
+                )
             if source:
                 reasons = "; ".join(incompatibilities(self.experiment.model, modality, source.model, source.modality))
                 if reasons:

@@ -16,6 +16,7 @@ import torch
 from pipeline_lib.artifacts.plugin_reads import recording_reads, undeclared_reads
 from pipeline_lib.config.experiments import EvalConfig
 from pipeline_lib.config.job_specs import MotionSpec, ProposalsSpec, TrainingSpec
+from pipeline_lib.config.models import ModelConfig
 from pipeline_lib.config.proposals import HubDetector, PersonDetector
 from pipeline_lib.config.registry import CHANNELS, PLUGINS
 from pipeline_lib.models.base import VideoNetwork
@@ -125,7 +126,11 @@ def _try_loss(objective: TrainingObjective, student: VideoNetwork, teacher: Vide
 
 def _check(request: Mapping[str, Any]) -> None:
     section = request["key"].partition(".")[0]
-    if section == "experiments":
+    if "file" in request:
+        from pipeline_lib.models.pretrained.importer import convert_file
+
+        convert_file(Path(request["file"]), ModelConfig.model_validate_json(request["spec"]))
+    elif section == "experiments":
         protocols = {name: EvalConfig.model_validate_json(text) for name, text in request["protocols"].items()}
         check_training(TrainingSpec.model_validate_json(request["spec"]), protocols, request["num_classes"])
     elif section == "hardware":

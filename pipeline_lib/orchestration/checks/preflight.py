@@ -407,6 +407,14 @@ class Preflight:
                     "num_classes": num_classes if has_plugins else 2,
                 }
 
+        checkpoints = {}
+        for replicate in self._trainings():
+            for start in replicate.imported_starts:
+                if start.file is not None and not self.layout.start(start.name).is_file():
+                    model = replicate.named_model.model_dump_json()
+                    checkpoints.setdefault(start.name, {"key": start.key, "file": str(start.file), "spec": model})
+        yield from checkpoints.values()
+
         for folder in dict.fromkeys(name.rpartition("/")[0] for name in names):
             match folder.split("/"):
                 case ["motion", dataset, frames, name] if self.config.motions[name].parsed_parameters.weights_file:

@@ -13,24 +13,24 @@ from pipeline_lib.config.inference import InferenceConfig
 from pipeline_lib.config.model_options import PretrainedOptions
 from pipeline_lib.config.models import ModelConfig, incompatibilities, inflation_incompatibilities
 from pipeline_lib.config.proposals import HubDetector, TorchvisionDetector
-from pipeline_lib.config.registry import streams
 from pipeline_lib.config.root import Config
 from pipeline_lib.models.pretrained.hub import unfetchable
 from pipeline_lib.models.pretrained.sources import SOURCES
-from pipeline_lib.orchestration.replicate import Replicate
+from pipeline_lib.orchestration.replicate import ImportedStart, Replicate
 from pipeline_lib.utils.errors import UserError, first_few
 
 
 def check_starts(replicates: Iterable[Replicate]) -> None:
     """Raise one ``UserError`` that lists every replicate whose imported weights do not fit its model."""
     problems = []
-    for replicate in filter(_starts_imported, _one_per_experiment(replicates)):
-        reasons = _incompatibilities(replicate)
-        if reasons:
-            problems.append(
-                f"{_key(replicate)}: the weights of `{replicate.first_weights}` do not fit: {'; '.join(reasons)}. "
-                f"Set `model` and its options to match the file, or choose different weights (docs/models.md)."
-            )
+    for replicate in _one_per_experiment(replicates):
+        for start in replicate.imported_starts:
+            reasons = _incompatibilities(replicate, start)
+            if reasons:
+                problems.append(
+                    f"{start.key}: the weights of `{start.file or start.name}` do not fit: {'; '.join(reasons)}. "
+                    f"Set `model` and its options to match the file, or choose different weights (docs/models.md)."
+                )
     if problems:
         raise combine_errors(problems)
 
@@ -39,8 +39,9 @@ def unfetchable_weights(replicates: Iterable[Replicate]) -> list[str]:
     """Return a message for each of the replicates' initial weights that are missing and cannot be downloaded."""
     readers: dict[str, dict[str, Replicate]] = {}
     for replicate in _one_per_experiment(replicates):
-        if _starts_imported(replicate):
-            readers.setdefault(replicate.first_weights, {}).setdefault(_key(replicate), replicate)
+        for start in replicate.imported_starts:
+            if start.file is None:
+                readers.setdefault(start.name, {}).setdefault(start.key, replicate)
         for name in replicate.objective.first_weights.values():
             readers.setdefault(name, {})[f"experiments.{replicate.experiment}.objective"] = replicate
     problems = []
@@ -57,20 +58,9 @@ def _one_per_experiment(replicates: Iterable[Replicate]) -> Iterable[Replicate]:
     }.values()
 
 
-def _starts_imported(replicate: Replicate) -> bool:
-    """Return whether a replicate is initialized directly from imported weights."""
-    return replicate.first_weights.startswith(IMPORTED) and replicate.init_from is None
-
-
-def _key(replicate: Replicate) -> str:
-    """Return the configuration key that sets a replicate's initial weights."""
-    by_switch = replicate.trained.init_from == IMAGENET and replicate.configuration.init_from != IMAGENET
-    return "init_from" if by_switch else f"experiments.{replicate.experiment}.init_from"
-
-
-def _incompatibilities(replicate: Replicate) -> list[str]:
-    path = replicate.layout.start(replicate.first_weights)
-    source = SOURCES.get(replicate.first_weights.removeprefix(IMPORTED))
+def _incompatibilities(replicate: Replicate, start: ImportedStart) -> list[str]:
+    path = replicate.layout.start(start.name)
+    source = SOURCES.get(start.name.removeprefix(IMPORTED))
     if path.is_file():
         metadata = read_metadata(path)
         # If the file has no config, the training job checks the tensors when it loads them.
@@ -81,11 +71,14 @@ def _incompatibilities(replicate: Replicate) -> list[str]:
         model = ModelConfig(name=source.model, options=source.options or {})
         config = InferenceConfig(model=model, modality=source.modality or "rgb", two_dimensional=source.two_dimensional)
     else:
-        # The user has yet to import this file, and may choose different options for it.
+        # This file has yet to be imported, and its options are not known before that.
         return []
     if config.two_dimensional:
         return inflation_incompatibilities(replicate.model, config.model)
-    return incompatibilities(replicate.model, streams(replicate.trained.modality)[0], config.model, config.modality)
+    reasons = incompatibilities(replicate.model, start.modality, config.model, config.modality)
+    if not reasons and replicate.recipe.steps == 0 and config.modality != start.modality:
+        return [f"its input is {config.modality}, not {start.modality}, and the recipe trains nothing (`steps: 0`)"]
+    return reasons
 
 
 def _unfetchable(name: str, replicate: Replicate) -> str | None:
@@ -103,12 +96,13 @@ def _unfetchable(name: str, replicate: Replicate) -> str | None:
         settings = ", ".join(f"{key}: {value}" for key, value in replicate.objective.random_start.items())
         return f"{problem}; copy your own weights to {path}; or set `{settings}` in the objective."
     if replicate.trained.init_from == IMAGENET:
-        imported = "--config init_from=imported/NAME"
+        own_file = "--config init_from=FILE"
         random = "--config init_from=random"
     else:
-        imported, random = (f"`init_from: {init_from}` in the experiment" for init_from in ("imported/NAME", "random"))
+        own_file = "`init_from: FILE` in the configuration"
+        random = "`init_from: random`"
     other = f"start from random weights with {random}" if replicate.recipe.steps != 0 else "leave out the experiment"
-    return f"{problem}; use your own weights with {imported}; or {other}."
+    return f"{problem}; use your own checkpoint with {own_file}; or {other}."
 
 
 def _named_weights(config: Config, artifacts: Iterable[str]) -> dict[tuple[str, ...], str]:

@@ -95,9 +95,8 @@ def test_an_imported_image_network_is_not_tied_to_a_network_or_modality(
 ) -> None:
     torch.save(imported(source.rpartition("/")[2])[0].state_dict(), tmp_path / "image.pth")
     command = ["weights", "import", source, str(tmp_path / "image.pth"), "--root", str(tmp_path)]
-    for wrong in (["--modality", "flow"], ["--model", "slow_r50"]):
-        assert main([*command, *wrong]) == 2
-        assert "leave out --model and --modality" in capsys.readouterr().err
+    assert main([*command, "--model", "slow_r50"]) == 2
+    assert "leave out --model" in capsys.readouterr().err
     assert main(command) == 0
     assert read_metadata(Layout(tmp_path).imported(source))["config"]["two_dimensional"] is True
 

@@ -100,8 +100,8 @@ def test_the_named_networks_accept_the_public_weights(name: str, normalization: 
 @pytest.mark.parametrize("name", [MVIT, SWIN])
 def test_public_weights_initialize_networks_for_other_classes_and_for_flow(name: str, tmp_path: Path) -> None:
     reference = theirs(name, 400)
-    flow, _ = convert(SOURCES[name], reference.state_dict(), options=SMALL[name], modality="flow")
-    save_weights(tmp_path / "start.safetensors", flow, {})
+    rgb, _ = convert(SOURCES[name], reference.state_dict(), options=SMALL[name])
+    save_weights(tmp_path / "start.safetensors", rgb, {})
     network = built(name, 7, 2, **SMALL[name])
     assert initialize(network, tmp_path / "start.safetensors") == ["head.fc.bias", "head.fc.weight"]
     stem = {MVIT: "conv_proj", SWIN: "patch_embed.proj"}[name]

@@ -7,7 +7,6 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
-import torchvision
 from slim_names import to_slim
 from small_networks import built, weights_of
 
@@ -112,14 +111,3 @@ def test_slims_2d_inception_is_read_with_its_misnamed_layer() -> None:
     assert names.slim("InceptionV1/InceptionV1/Mixed_5b/Branch_2/Conv2d_0a_3x3/weights") == (
         "stages.Mixed_5b.Branch_2.Conv2d_0b_3x3.spatial.conv.weight"
     )
-
-
-def test_a_flow_stem_is_the_mean_over_the_color_channels() -> None:
-    theirs = torchvision.models.video.mc3_18(weights=None, num_classes=5)
-    source = SOURCES["torchvision/mc3_18"]
-    rgb, _ = convert(source, theirs.state_dict())
-    flow, config = convert(source, theirs.state_dict(), modality="flow")
-    assert (config.modality, config.motion) == ("flow", None)
-    kernel = "stages.conv1.spatial.conv.weight"
-    assert torch.allclose(flow[kernel], rgb[kernel].mean(1, keepdim=True).expand(-1, 2, -1, -1, -1))
-    built("mc3_18", in_channels=2).load_state_dict(flow)

@@ -178,3 +178,34 @@ def test_the_reachability_check_uses_the_proxy_environment_variables(monkeypatch
     _unreachable.cache_clear()
     assert "refused" in str(unreachable("weights.example.org"))
     _unreachable.cache_clear()
+
+
+def test_rgb_weights_can_initialize_a_flow_model_that_is_trained(planned: Any) -> None:
+    changes = starting("torchvision/mc3_18", "teacher_demo")
+    changes["experiments"]["flow"] = {"extends": "teacher_demo", "model": {"name": "torchvision/mc3_18"}}
+    planned(changes).datasets_behind("flow")
+
+    changes["experiments"]["flow"]["recipe"] = "public"
+    with pytest.raises(UserError, match=r"experiments\.flow\.init_from: .*rgb, not flow"):
+        planned(changes).datasets_behind("flow")
+
+
+def test_a_checkpoint_file_is_identified_by_its_content(planned: Any, tmp_path: Path) -> None:
+    def identity(name: str, content: bytes) -> dict[str, Any]:
+        (tmp_path / name).write_bytes(content)
+        plan = planned(starting(str(tmp_path / name)))
+        replicate = plan.replicate("baseline_demo")
+        assert plan.checkpoint_file(replicate.first_weights.removeprefix("imported/"))[0] == tmp_path / name
+        return replicate.training.identity
+
+    assert identity("first.pth", b"weights") == identity("moved.pth", b"weights")
+    assert identity("first.pth", b"weights") != identity("first.pth", b"other weights")
+    with pytest.raises(UserError, match=r"experiments\.baseline_demo\.init_from: .*absent\.pth"):
+        planned(starting(str(tmp_path / "absent.pth")))
+
+
+@pytest.mark.slow
+def test_a_checkpoint_file_that_does_not_fit_is_refused_before_any_job(planned: Any, tmp_path: Path) -> None:
+    torch.save({"some.weight": torch.zeros(1)}, tmp_path / "own.pth")
+    with pytest.raises(UserError, match=r"(?s)baseline_demo\.init_from: .*some\.weight"):
+        preflight(planned(starting(str(tmp_path / "own.pth"))), "baseline_demo").check()
