@@ -29,6 +29,8 @@ class ObjectiveSettings(Section):
     """Whether the model has a classifier. Otherwise it outputs pooled features."""
     needs_teacher: ClassVar[bool] = False
     """Whether the objective needs a frozen teacher from another experiment."""
+    resamples_for_teacher: ClassVar[bool] = False
+    """Whether the teacher can get its clips at another size and stride than the student."""
     copies_teacher: ClassVar[bool] = False
     """Whether the model starts as a copy of its teacher, except for the tensors whose shapes differ."""
     needs_flow: ClassVar[bool] = False
@@ -151,6 +153,11 @@ class ObjectiveSettings(Section):
             yield "val_every", f"the objective `{self.name}` trains no classifier to validate; set 0"
         if recipe.epochs is not None and self.needs_keyframes:
             yield "epochs", f"the objective `{self.name}` samples keyframes, and epochs count videos; set steps"
+        if recipe.class_balanced and self.needs_keyframes:
+            yield (
+                "class_balanced",
+                f"the objective `{self.name}` samples keyframes, not videos; set false",
+            )
         if recipe.precise_bn_batches and self.is_frozen:
             yield "precise_bn_batches", "a frozen backbone keeps its BatchNorm statistics; set 0"
         for name, reason in self.unsuited.items():

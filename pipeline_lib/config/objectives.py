@@ -1,7 +1,7 @@
 """Configuration of training objectives."""
 
 from collections.abc import Iterator
-from typing import Annotated, Any, ClassVar, Literal
+from typing import Annotated, Any, ClassVar, Literal, Self
 
 from pydantic import (
     AfterValidator,
@@ -38,18 +38,41 @@ BUILTIN_OBJECTIVES = (
 BUILTIN_DISTANCES = ("mse", "mse_literal", "kl")
 
 
-class Classification(ObjectiveSettings):
+class LabelLoss(ObjectiveSettings):
+    """The options of the loss on the labels, which a baseline and a student share."""
+
+    label_smoothing: ProperFraction = 0.0
+    """Label smoothing of the cross-entropy."""
+    class_weights: bool = False
+    """Weight the cross-entropy of each class by the inverse of its number of training videos."""
+    multi_label: bool = False
+    """Train a sigmoid per class with binary cross-entropy, and evaluate the model by its mAP."""
+
+    @model_validator(mode="after")
+    def _check_class_weights(self) -> Self:
+        if self.multi_label and self.class_weights:
+            raise ValueError("class_weights: with multi_label, per-class thresholds take their place; remove the key")
+        return self
+
+    @property
+    def task(self) -> str | None:
+        return "multi_label" if self.multi_label else "classification"
+
+    def recipe_problems(self, recipe: Recipe) -> Iterator[tuple[str, str]]:
+        yield from super().recipe_problems(recipe)
+        if self.multi_label and recipe.mixup is not None:
+            yield "mixup", "it does not apply to `multi_label`; set it to null"
+        if self.class_weights and recipe.class_balanced:
+            yield "class_balanced", "together with `class_weights`, it would overweight the rare classes; use only one"
+
+
+class Classification(LabelLoss):
     """Supervised classification with cross-entropy."""
 
     name: Literal["classification"] = "classification"
     module: ClassVar[str] = "pipeline_lib.objectives.classification"
     is_capturable: ClassVar[bool] = True
     modalities: ClassVar[tuple[str, ...]] = ("rgb", "flow", "rgb+flow")
-    label_smoothing: ProperFraction = 0.0
-    class_weights: bool = False
-    """Weight each class by the inverse of its number of training videos."""
-    multi_label: bool = False
-    """Train a sigmoid per class with binary cross-entropy, and evaluate the model by its mAP."""
     freeze_backbone: bool = False
     """Linear probing: freeze the backbone in eval mode and train only the classifier."""
     normalize_features: bool = False
@@ -60,22 +83,14 @@ class Classification(ObjectiveSettings):
     def _check_options(self) -> "Classification":
         if self.normalize_features and not self.freeze_backbone:
             raise ValueError("normalize_features: it needs a frozen backbone; set freeze_backbone to true too")
-        if self.multi_label and self.class_weights:
-            raise ValueError("class_weights: with multi_label, per-class thresholds take their place; remove the key")
         return self
 
     @property
     def is_frozen(self) -> bool:
         return self.freeze_backbone
 
-    @property
-    def task(self) -> str:
-        return "multi_label" if self.multi_label else "classification"
-
     def recipe_problems(self, recipe: Recipe) -> Iterator[tuple[str, str]]:
         yield from super().recipe_problems(recipe)
-        if self.multi_label and recipe.mixup is not None:
-            yield "mixup", "it does not apply to `multi_label`; set it to null"
         micro_batch_size = recipe.micro_batch_size or recipe.global_batch_size
         if self.normalize_features and 1 in (micro_batch_size, recipe.global_batch_size % micro_batch_size):
             yield (
@@ -85,13 +100,14 @@ class Classification(ObjectiveSettings):
             )
 
 
-class Distillation(ObjectiveSettings):
+class Distillation(LabelLoss):
     """Knowledge distillation: cross-entropy + λ · distance(student, teacher) (D3D, equations 1 and 2)."""
 
     name: Literal["distillation"] = "distillation"
     module: ClassVar[str] = "pipeline_lib.objectives.distillation"
     is_capturable: ClassVar[bool] = True
     needs_teacher: ClassVar[bool] = True
+    resamples_for_teacher: ClassVar[bool] = True
     endpoint: str = "logits"
     """Student layer to distill into."""
     teacher_endpoint: str | None = None
@@ -112,13 +128,9 @@ class Distillation(ObjectiveSettings):
     """Weight of the cross-entropy. 0 gives the paper's variant without action loss."""
     pooled: bool = False
     """Average-pool features over time and space before the loss, as in MARS (Crasto et al. 2019)."""
-    label_smoothing: ProperFraction = 0.0
-    """Label smoothing of the cross-entropy."""
     unlabeled: bool = False
     """Also distill on videos without labels: the dataset's ``unlabeled`` subset, and the training videos that
     ``train_fraction`` leaves out. The cross-entropy is still averaged over the labeled videos only."""
-    multi_label: bool = Field(default=False, exclude_if=lambda value: not value)
-    """Give each class its own sigmoid, in the cross-entropy and in ``kl`` on logits, and evaluate by mAP."""
 
     @model_validator(mode="after")
     def _check_options(self) -> "Distillation":
@@ -149,12 +161,7 @@ class Distillation(ObjectiveSettings):
         """The kind of classification, or None if neither the labels nor the teacher's logits train the classifier."""
         if not self.ce_weight and not self.distills_logits:
             return None
-        return "multi_label" if self.multi_label else "classification"
-
-    def recipe_problems(self, recipe: Recipe) -> Iterator[tuple[str, str]]:
-        yield from super().recipe_problems(recipe)
-        if self.multi_label and recipe.mixup is not None:
-            yield "mixup", "it does not apply to `multi_label`; set it to null"
+        return super().task
 
 
 class StemDistillation(ObjectiveSettings):
@@ -332,6 +339,8 @@ class MotionDistillation(ObjectiveSettings):
         yield from super().recipe_problems(recipe)
         if recipe.sampling.spacing == "segments":
             yield "sampling", "spacing: `segments` gives both views the whole video; `modist` needs `stride`"
+        if recipe.class_balanced:
+            yield "class_balanced", "`modist` uses no labels; set false"
         if not recipe.sync_bn:
             yield "sync_bn", "`modist` needs true, or BatchNorm statistics leak the positive key (MoCo, section 3.3)"
 

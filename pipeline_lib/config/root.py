@@ -150,6 +150,11 @@ class Config(Section):
             update={"datasets": datasets, "debug_scale": scale, "output": output, "shared_store": None}
         )
 
+    def recipe_of(self, experiment: Experiment) -> Recipe:
+        """Return an experiment's recipe with its overrides, but without ``debug_scale``."""
+        recipe = self.recipes[experiment.recipe]
+        return Recipe.model_validate(recipe.with_overrides(experiment.overrides)) if experiment.overrides else recipe
+
     def named(self) -> dict[str, Target]:
         """Return the targets by name with their tables' experiments added, and each table that has experiments."""
         by_name: dict[str, Target] = {}

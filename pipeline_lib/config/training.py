@@ -239,6 +239,8 @@ class Recipe(Section):
     """Number of optimizer steps. 0 keeps the initial weights, e.g. to evaluate them or use them as a teacher."""
     epochs: PositiveFloat | None = Field(default=None, allow_inf_nan=False)
     """Number of passes over the training videos, with one clip from each. Set either this or ``steps``."""
+    min_steps: NonNegativeInt = Field(default=0, exclude_if=lambda steps: not steps)
+    """With ``epochs``: the smallest number of steps. On a small dataset, the whole schedule is stretched to it."""
     global_batch_size: PositiveInt
     """Clips per optimizer step over all devices."""
     micro_batch_size: PositiveInt | None = None
@@ -252,6 +254,8 @@ class Recipe(Section):
     frozen_batch_norm: bool = False
     """Freeze the BatchNorm statistics and affine parameters of the initial weights, as is common for detectors with
     small per-device batches."""
+    class_balanced: bool = Field(default=False, exclude_if=lambda value: not value)
+    """Sample every class equally often, with replacement, instead of every video once per epoch."""
     sampling: SamplingConfig
     mixup: MixupConfig | None = None
     """MixUp and CutMix. Null disables them."""
@@ -300,6 +304,8 @@ class Recipe(Section):
         if (self.steps is None) == (self.epochs is None):
             raise ValueError("steps: set exactly one of steps and epochs, and the other to null")
         if self.epochs is None:
+            if self.min_steps:
+                raise ValueError("min_steps: this needs a recipe in epochs, and this one sets steps")
             for name in ("milestone_epochs", "warmup_epochs"):
                 if getattr(schedule, name):
                     raise ValueError(f"schedule.{name}: this needs a recipe in epochs, and this one sets steps")
@@ -339,7 +345,9 @@ class Recipe(Section):
 
     def with_overrides(self, overrides: dict[str, Any]) -> dict[str, Any]:
         """Return the values with ``overrides`` merged in, where ``steps`` and ``epochs`` replace each other."""
-        length = {"steps": None, "epochs": None} if overrides.keys() & {"steps", "epochs"} else {}
+        length: dict[str, Any] = {"steps": None, "epochs": None} if overrides.keys() & {"steps", "epochs"} else {}
+        if overrides.get("steps") is not None:
+            length["min_steps"] = 0
         values: dict[str, Any] = merged(self.model_dump(mode="json") | self.runtime_options | length, overrides)
         return values
 
@@ -348,8 +356,10 @@ class Recipe(Section):
         if self.epochs is None:
             return self
 
+        clips_per_epoch = max(num_videos, self.min_steps * self.global_batch_size / self.epochs)
+
         def steps(epochs: float) -> int:
-            return round(epochs * num_videos / self.global_batch_size)
+            return round(epochs * clips_per_epoch / self.global_batch_size)
 
         schedule = self.schedule.model_copy(
             update={
@@ -359,7 +369,8 @@ class Recipe(Section):
                 "warmup_epochs": 0.0,
             }
         )
-        return self.model_copy(update={"steps": max(1, steps(self.epochs)), "epochs": None, "schedule": schedule})
+        changes = {"steps": max(1, steps(self.epochs)), "epochs": None, "min_steps": 0, "schedule": schedule}
+        return self.model_copy(update=changes)
 
     def downscaled(self, debug_scale: float) -> "Recipe":
         """Return a copy with all step counts and the batch size scaled by ``debug_scale``, in (0, 1].
@@ -393,6 +404,7 @@ class Recipe(Section):
         changes = {
             "steps": self.steps and shorter(self.steps),
             "epochs": self.epochs and self.epochs * epoch_scale,
+            "min_steps": self.min_steps and shorter(self.min_steps),
             "global_batch_size": batch_size,
             "micro_batch_size": micro_batch_size,
             "val_every": self.val_every and shorter(self.val_every),

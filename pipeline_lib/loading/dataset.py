@@ -12,7 +12,7 @@ import sys
 import threading
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import lru_cache
 from pathlib import Path
 from typing import Any, TypeAlias
@@ -35,6 +35,7 @@ from pipeline_lib.loading.index import FLOW_STORED, ClipIndex, OpenShards
 from pipeline_lib.loading.jpeg import FrameCache, StoredFrameError, decode_frames, decode_motion, read_encoded
 from pipeline_lib.loading.sampling import (
     AUGMENTATION,
+    BALANCING,
     COLOR_MIXING,
     COLORS,
     ClipRequest,
@@ -42,6 +43,7 @@ from pipeline_lib.loading.sampling import (
     generator,
     num_uniform,
     random_request,
+    resampled_request,
 )
 from pipeline_lib.loading.transport import empty_clips, receive_batches, shared, use_shared_buffers
 from pipeline_lib.utils.cpu import worker_context
@@ -195,12 +197,40 @@ class EpochOrders:
         return int(_cached_order(self.seed, epoch, self.num_videos, self._folder)[offset])
 
 
+class BalancedVideos:
+    """Class-balanced sampling: each sample draws a class uniformly, and then one of that class's videos.
+
+    Args:
+        seed: The replicate's seed.
+        labels: Class indices of each video. A video with several labels belongs to each of their classes.
+    """
+
+    def __init__(self, seed: int, labels: Sequence[Sequence[int]]) -> None:
+        self.seed = seed
+        by_class = defaultdict(list)
+        for video, video_labels in enumerate(labels):
+            for label in video_labels:
+                by_class[label].append(video)
+        self.videos = {label: np.array(by_class[label]) for label in sorted(by_class)}
+        self.labels = list(self.videos)
+
+    def draw(self, sample: int) -> tuple[int, int]:
+        """Return the video row and the label for a global sample index."""
+        rng = generator(self.seed, BALANCING, sample)
+        label = self.labels[rng.integers(len(self.labels))]
+        return int(rng.choice(self.videos[label])), label
+
+
 @dataclass(eq=False)
 class TrainingClips(Dataset[Batch]):
     """Training dataset addressed by global sample index.
 
     Sample g is a pure function of (seed, g) and the index, regardless of the number of workers, the world size or
     resuming.
+
+    Attributes:
+        balanced: If set, it chooses the labeled videos.
+        resampled: The modalities that are read at the size and stride of another recipe, because a teacher takes them.
     """
 
     reader: ClipReader
@@ -219,11 +249,18 @@ class TrainingClips(Dataset[Batch]):
             self.reader.cache = {}
         self.class_weights: Tensor | None = None
         self.multi_label = False
+        self.balanced: BalancedVideos | None = None
+        self.resampled: dict[str, SamplingConfig] = {}
 
     def request(self, sample: int) -> ClipRequest:
         """Return the clip request for a global sample index."""
         video = self.orders.video(sample)
-        return self._random_clip(video, sample, self.reader.index.labels[video])
+        labels = self.reader.index.labels
+        # Unlabeled videos keep their share of the samples.
+        if self.balanced is None or not labels[video]:
+            return self._random_clip(video, sample, labels[video])
+        video, label = self.balanced.draw(sample)
+        return replace(self._random_clip(video, sample, labels[video]), label=label)
 
     def _random_clip(self, video: int, sample: int, labels: Sequence[int], stream: int = 0) -> ClipRequest:
         """Sample a clip of a video, and one of ``labels``. Each RNG ``stream`` of a sample gives another clip."""
@@ -250,7 +287,7 @@ class TrainingClips(Dataset[Batch]):
             - ``mixup``: float64 (5,), λ followed by the CutMix box (−1 for MixUp).
         """
         to_read, mix_params = self._with_partners(samples)
-        batch = self.reader.read([self.request(sample) for sample in to_read])
+        batch = self._read([self.request(sample) for sample in to_read])
 
         sampling = self.sampling
         if "rgb" in batch:
@@ -276,6 +313,14 @@ class TrainingClips(Dataset[Batch]):
         if self.class_weights is not None:
             batch["class_weights"] = self.class_weights
         return batch | mix_params
+
+    def _read(self, requests: Sequence[ClipRequest]) -> Batch:
+        index = self.reader.index
+        batch = self.reader.read(requests, [name for name in self.reader.modalities if name not in self.resampled])
+        for modality, sampling in self.resampled.items():
+            own_requests = [resampled_request(request, sampling, index.video(request.video)) for request in requests]
+            batch |= self.reader.read(own_requests, [modality])
+        return batch
 
     def _with_partners(self, samples: Sequence[int]) -> tuple[list[int], Batch]:
         """Return the samples to read and, if the step is mixed, the batch's ``partners`` and ``mixup``.

@@ -27,6 +27,7 @@ MIXUP = 10
 BOX_JITTER = 11
 ANCHORS = 12
 COLOR_MIXING = 13
+BALANCING = 14
 
 # Attempts before falling back to a center crop, as in torchvision's RandomResizedCrop.
 CROP_ATTEMPTS = 10
@@ -401,6 +402,27 @@ def random_request(
         frames=frames,
         frame_offset=frame_offset,
     )
+
+
+def resampled_request(request: ClipRequest, sampling: SamplingConfig, video: StoredVideo) -> ClipRequest:
+    """Return a request for the same time window and crop, at the size and the stride of another recipe.
+
+    Args:
+        request: A training clip.
+        sampling: The other recipe, such as that of a teacher. Its clips must cover a window of the same length.
+        video: The video of the clip.
+    """
+    zoom = sampling.crop / request.crop
+    resize = request.resize and (round(zoom * request.resize[0]), round(zoom * request.resize[1]))
+    short_side = request.short_side and round(zoom * request.short_side)
+    request = replace(request, crop=sampling.crop, resize=resize, short_side=short_side)
+    if sampling.num_frames == request.num_frames:
+        return request
+
+    stride = stored_stride(sampling.stride, sampling.fps, video)
+    # With a smaller stride, the last frame comes a little later, and must not fall past the end of the video.
+    start = min(request.start, latest_start(sampling.num_frames, stride, video.num_frames))
+    return replace(request, start=start, num_frames=sampling.num_frames, stride=stride)
 
 
 @dataclass(frozen=True)

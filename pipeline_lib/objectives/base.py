@@ -1,7 +1,8 @@
 """Base classes of training objectives, which wrap a model for training and compute named losses."""
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from itertools import chain
 from typing import Any, TypeAlias
 
 import torch
@@ -10,8 +11,9 @@ from torch import Tensor, nn
 from torch.utils.data import Dataset
 
 from pipeline_lib.config.job_specs import TrainingSpec
+from pipeline_lib.config.objectives import LabelLoss
 from pipeline_lib.config.registry import streams
-from pipeline_lib.loading.dataset import Batch, ClipReader, TrainingClips
+from pipeline_lib.loading.dataset import BalancedVideos, Batch, ClipReader, TrainingClips
 from pipeline_lib.models.base import LOGITS, VideoNetwork
 from pipeline_lib.utils.distributed import DistContext
 
@@ -91,9 +93,16 @@ class TrainingObjective(ABC):
             no_flip_labels: Indices of the classes that a flip would change.
         """
         recipe = self.spec.recipe
-        return TrainingClips(
+        clips = TrainingClips(
             reader, recipe.sampling, self.spec.seed, flip, no_flip_labels, recipe.mixup, recipe.global_batch_size
         )
+        if recipe.class_balanced:
+            clips.balanced = BalancedVideos(self.spec.seed, reader.index.labels)
+        if isinstance(self.settings, LabelLoss):
+            clips.multi_label = self.settings.multi_label
+            if self.settings.class_weights:
+                clips.class_weights = balanced_weights(reader.index.labels, len(reader.index.classes))
+        return clips
 
     def summarize_clips(self, clips: Dataset[Batch]) -> dict[str, Any]:  # noqa: ARG002
         """Log statistics of the result of ``training_clips``, and return them for the weights' metadata."""
@@ -116,10 +125,18 @@ class TrainingObjective(ABC):
         """
 
 
+def balanced_weights(labels: Sequence[Sequence[int]], num_classes: int) -> Tensor:
+    """Return weights (num_classes,) that give each class the same total, and average 1 over the videos' ``labels``."""
+    counts = torch.tensor(list(chain.from_iterable(labels))).bincount(minlength=num_classes)
+    return counts.sum() / (counts.count_nonzero() * counts.clamp(min=1))
+
+
 def cross_entropy(logits: Tensor, batch: Outputs, label_smoothing: float = 0.0) -> Tensor:
     """Compute the mean cross-entropy of float32 (B, num_classes) logits and the batch's ``labels``.
 
-    With mixup, this is λ · CE(labels) + (1 − λ) · CE(other_labels), where λ is the batch's ``lam``.
+    With mixup, this is λ · CE(labels) + (1 − λ) · CE(other_labels), where λ is the batch's ``lam``. Unlabeled clips,
+    whose label is −1, contribute zero to the mean over all clips. A mean over the labeled ones would depend on how the
+    batch is split into micro-batches.
 
     Args:
         logits: The model's output.
@@ -129,25 +146,10 @@ def cross_entropy(logits: Tensor, batch: Outputs, label_smoothing: float = 0.0) 
     """
 
     def mean_loss(labels: Tensor) -> Tensor:
-        if "class_weights" not in batch:
-            return F.cross_entropy(logits, labels, label_smoothing=label_smoothing)
-        # torch's `weight` also scales the smoothing, which would give a rare class most of every target.
-        weights = batch["class_weights"][labels]
-        losses = F.cross_entropy(logits, labels, reduction="none", label_smoothing=label_smoothing)
-        return (weights * losses).mean()
-
-    return _mixed(mean_loss, batch)
-
-
-def masked_cross_entropy(logits: Tensor, batch: Outputs, label_smoothing: float = 0.0) -> Tensor:
-    """Compute the mean cross-entropy of a batch in which unlabeled clips, whose label is −1, contribute zero.
-
-    The mean is over all clips. A mean over the labeled ones would depend on how the batch is split into micro-batches.
-    The arguments are the same as for ``cross_entropy``, except that class weights are not supported.
-    """
-
-    def mean_loss(labels: Tensor) -> Tensor:
         losses = F.cross_entropy(logits, labels, ignore_index=-1, reduction="none", label_smoothing=label_smoothing)
+        if "class_weights" in batch:
+            # torch's `weight` also scales the smoothing, which would give a rare class most of every target.
+            losses = batch["class_weights"][labels] * losses
         return losses.mean()
 
     return _mixed(mean_loss, batch)

@@ -1,7 +1,5 @@
 """Supervised classification with cross-entropy."""
 
-from collections.abc import Sequence
-from itertools import chain
 from typing import Self
 
 import torch
@@ -10,7 +8,6 @@ from torch.nn.modules.batchnorm import _BatchNorm
 
 from pipeline_lib.config.objectives import Classification
 from pipeline_lib.loading.batches import input_clip
-from pipeline_lib.loading.dataset import ClipReader, TrainingClips
 from pipeline_lib.models.base import LOGITS, PooledHead, VideoNetwork
 from pipeline_lib.objectives.base import (
     Forward,
@@ -59,12 +56,6 @@ class LinearProbe(TrainModule):
         return self.network
 
 
-def balanced_weights(labels: Sequence[Sequence[int]], num_classes: int) -> torch.Tensor:
-    """Return weights (num_classes,) that give each class the same total, and average 1 over the videos' ``labels``."""
-    counts = torch.tensor(list(chain.from_iterable(labels))).bincount(minlength=num_classes)
-    return counts.sum() / (counts.count_nonzero() * counts.clamp(min=1))
-
-
 class ClassificationObjective(TrainingObjective):
     """Cross-entropy between the model's logits and the labels."""
 
@@ -75,15 +66,6 @@ class ClassificationObjective(TrainingObjective):
         if not self.settings.freeze_backbone:
             return TrainModule(network)
         return LinearProbe(network, self.settings.normalize_features)
-
-    def training_clips(self, reader: ClipReader, flip: bool, no_flip_labels: frozenset[int]) -> TrainingClips:
-        """Build the training dataset, with multi-label targets or class weights if the settings ask for them."""
-        clips = super().training_clips(reader, flip, no_flip_labels)
-        assert isinstance(clips, TrainingClips)
-        clips.multi_label = self.settings.multi_label
-        if self.settings.class_weights:
-            clips.class_weights = balanced_weights(reader.index.labels, len(reader.index.classes))
-        return clips
 
     def losses(self, student: Forward, batch: Outputs, teacher: Forward | None = None) -> Outputs:
         """Return the cross-entropy as ``total``, and the ``top1`` accuracy.

@@ -11,7 +11,7 @@ from torch import Tensor, nn
 
 from pipeline_lib.config.job_specs import TrainingSpec
 from pipeline_lib.config.objectives import Distillation
-from pipeline_lib.config.registry import PLUGINS
+from pipeline_lib.config.registry import PLUGINS, streams
 from pipeline_lib.loading.batches import input_clip
 from pipeline_lib.loading.dataset import ClipReader, TrainingClips
 from pipeline_lib.models.base import LOGITS, VideoNetwork
@@ -24,7 +24,6 @@ from pipeline_lib.objectives.base import (
     batch_top1,
     binary_cross_entropy,
     cross_entropy,
-    masked_cross_entropy,
 )
 from pipeline_lib.objectives.distillation_loss import DistillationLoss
 from pipeline_lib.utils.errors import UserError
@@ -81,8 +80,8 @@ class AdaptedModule(TrainModule):
 class DistillationObjective(TrainingObjective):
     """D3D's equation 1: L = ce_weight · cross-entropy + λ · L_distill, between one endpoint of each model.
 
-    ``target`` is the teacher's feature shape (C, T, H, W) for a training ``clip`` of (num_frames, crop size), or None
-    without an adapter.
+    A teacher of another modality gets the student's time window and crop at the size and stride that it was trained
+    on. ``target`` is its feature shape (C, T, H, W), or None without an adapter.
     """
 
     settings: Distillation
@@ -92,13 +91,18 @@ class DistillationObjective(TrainingObjective):
         assert spec.teacher is not None
         self.teacher_modality = spec.teacher.modality
         self.clip = (spec.recipe.sampling.num_frames, spec.recipe.sampling.crop)
+        self.teacher_sampling = spec.teacher.recipe.sampling
+        # A teacher of features may have been trained on other classes, or on none.
+        knows_classes = spec.teacher.objective.predicts_logits and spec.teacher.dataset == spec.dataset
+        self.logs_teacher_accuracy = not self.settings.multi_label and (self.settings.distills_logits or knows_classes)
         self.labeled_fraction = 1.0
         self.target = None
         if self.settings.endpoint != LOGITS and self.settings.adapter == "auto":
             with torch.device("meta"):
                 teacher = build_network(spec.teacher.model, 1, self.teacher_modality)
             layer = self.settings.teacher_layer_name
-            self.target = teacher.endpoint_shapes([layer], *self.clip)[layer]
+            sampling = self.teacher_sampling
+            self.target = teacher.endpoint_shapes([layer], sampling.num_frames, sampling.crop)[layer]
 
         settings = self.settings
         plugin = PLUGINS["distance"].get(settings.distance)
@@ -134,16 +138,19 @@ class DistillationObjective(TrainingObjective):
             self.labeled_fraction = max(num_labeled, 1) / len(reader.index)
         clips = super().training_clips(reader, flip, no_flip_labels)
         assert isinstance(clips, TrainingClips)
-        clips.multi_label = self.settings.multi_label
+        if self.modality not in streams(self.teacher_modality):
+            clips.resampled = {self.teacher_modality: self.teacher_sampling}
         return clips
 
     def losses(self, student: Forward, batch: Outputs, teacher: Forward | None = None) -> Outputs:
-        """Return ``total``, ``action`` (cross-entropy), ``distillation`` (before weighting by λ) and ``top1``.
+        """Return ``total``, ``action`` (cross-entropy), ``distillation`` (before weighting by λ) and the accuracies.
+
+        ``top1`` is the student's accuracy on the batch, and ``teacher_top1`` is the teacher's.
 
         Args:
             student: The model to train, with its adapter if it has one.
             batch: ``labels`` (B,), and the same clips (B, C, T, H, W) in the student's and the teacher's modality.
-                With ``multi_label`` it also holds ``targets`` (B, num_classes), and there is no ``top1``.
+                With ``multi_label`` it also holds ``targets`` (B, num_classes), and there are no accuracies.
             teacher: The frozen teacher.
 
         Raises:
@@ -153,11 +160,12 @@ class DistillationObjective(TrainingObjective):
         settings = self.settings
         outputs = student(batch[self.modality], tuple(dict.fromkeys((settings.endpoint, LOGITS))))
         teacher_endpoint = settings.teacher_layer_name
+        teacher_names = (teacher_endpoint, LOGITS) if self.logs_teacher_accuracy else (teacher_endpoint,)
         with torch.no_grad():
-            target = teacher(input_clip(batch, self.teacher_modality), (teacher_endpoint,))[teacher_endpoint]
+            targets = teacher(input_clip(batch, self.teacher_modality), tuple(dict.fromkeys(teacher_names)))
 
         try:
-            distill_loss = self.distillation_loss(outputs[settings.endpoint], target)
+            distill_loss = self.distillation_loss(outputs[settings.endpoint], targets[teacher_endpoint])
         except UserError as error:
             raise UserError(
                 f"objective.endpoint: cannot distill the teacher's {teacher_endpoint} into {settings.endpoint}: "
@@ -168,11 +176,11 @@ class DistillationObjective(TrainingObjective):
         if settings.multi_label:
             is_labeled = batch["labels"] >= 0
             ce_loss = (is_labeled * binary_cross_entropy(logits, batch, settings.label_smoothing)).mean()
-        elif settings.unlabeled:
-            ce_loss = masked_cross_entropy(logits, batch, settings.label_smoothing)
         else:
             ce_loss = cross_entropy(logits, batch, settings.label_smoothing)
         metrics = {} if settings.multi_label else {"top1": batch_top1(logits, batch)}
+        if self.logs_teacher_accuracy:
+            metrics["teacher_top1"] = batch_top1(targets[LOGITS], batch)
         if settings.unlabeled:
             # Rescaling estimates the means over the labeled videos, so adding unlabeled ones does not change λ's role.
             ce_loss = ce_loss / self.labeled_fraction

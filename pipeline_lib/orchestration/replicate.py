@@ -335,9 +335,7 @@ class Replicate:
 
         ``source`` is dropped, so that rewording a citation does not trigger retraining.
         """
-        recipe = self.configuration.recipes[self.trained.recipe]
-        if self.trained.overrides:
-            recipe = Recipe.model_validate(recipe.with_overrides(self.trained.overrides))
+        recipe = self.configuration.recipe_of(self.trained)
         return recipe.downscaled(self.configuration.debug_scale).model_copy(update={"source": ""})
 
     def useful_gpus(self, available: int) -> int:

@@ -189,6 +189,8 @@ class MetricsLog:
             self.write(step, values, clips_per_second=rate, gigabytes=peak_gigabytes(self.device))
             # There is no loss if every step since the last line was skipped.
             self._notes["loss"] = f"loss {values['total']:.4g}" if "total" in values else ""
+            if "teacher_top1" in values:
+                self._notes["teacher"] = f"teacher's train top1 {values['teacher_top1']:.2f}"
             self._notes["speed"] = f"{rate:.0f} clips/s"
         self._advance(1)
 

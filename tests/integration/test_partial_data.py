@@ -150,7 +150,7 @@ def test_a_published_model_is_evaluated_and_distilled_on_three_of_its_classes(me
     torch.save(state, output.with_name("mc3.pth"))
     assert main(["weights", "import", "torchvision/mc3_18", f"{output.parent}/mc3.pth", "--root", str(output)]) == 0
 
-    small_clips = {"sampling": {"num_frames": 4, "crop": 32, "resize": [40, 40]}}
+    small_clips = {"sampling": {"num_frames": 4, "fps": 15.0, "crop": 32, "resize": [40, 40]}}
     experiments = {
         "public_mc3_18": {"overrides": small_clips},
         "d3d_k400": {"teacher": "public_mc3_18", "overrides": small_clips | {"schedule": {"lr": 1e-9}}},

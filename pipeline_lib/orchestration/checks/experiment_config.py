@@ -17,6 +17,7 @@ from pipeline_lib.config.registry import FORMATS, PLUGINS, TASKS, eval_modalitie
 from pipeline_lib.config.root import Config
 from pipeline_lib.config.training import Recipe
 from pipeline_lib.orchestration.checks.input_size import InputSize
+from pipeline_lib.orchestration.checks.teacher_clips import teacher_clip_problems
 from pipeline_lib.utils.errors import nearest
 
 Problems = Iterator[tuple[str, str]]
@@ -104,7 +105,7 @@ class _Checks:
         self.config = config
         self.dataset = config.datasets[experiment.dataset]
         self.frame_format = config.frame_formats[experiment.frame_format]
-        self.recipe = Recipe.model_validate(config.recipes[experiment.recipe].with_overrides(experiment.overrides))
+        self.recipe = config.recipe_of(experiment)
         self.protocols = {name: config.protocols[name] for name in experiment.protocols}
         self.motion = config.motions.get(experiment.motion or "")
         self.model_name = experiment.model.name
@@ -320,9 +321,6 @@ class _Checks:
             return
 
         options = teacher.model.parsed_options
-        size = InputSize.of_model(teacher.model)._replace(name=f"{experiment.teacher}, which sees the student's clips,")
-        yield from _at("teacher", size.sampling_problem(sampling))
-
         if options.takes_pairs and teacher.modality == "rgb" and not sampling.frame_offset:
             hint = "Choose a student that also takes pairs, or a different teacher."
             yield "teacher", f"{experiment.teacher} takes frame pairs, but it would get the student's clips. {hint}"
@@ -336,11 +334,9 @@ class _Checks:
             if self.options != options:
                 yield "model", f"{copy}; give it the model and options of {experiment.teacher}."
 
-        formats = (self.frame_format, self.config.frame_formats.get(teacher.frame_format, self.frame_format))
-        if self.has_flow_teacher and formats[0].fps != formats[1].fps:
-            rate, teacher_rate = (f"{format.fps:g} fps" if format.fps else "the videos' own rate" for format in formats)
-            flow = f"flow at {teacher_rate} (`{teacher.frame_format}`), so the flow magnitudes differ."
-            yield "frame_format", f"`{experiment.frame_format}` has {rate}, but {experiment.teacher} learned {flow}"
+        # A teacher with invalid references is left to its own checks.
+        if not any(_reference_problems(teacher, self.config)):
+            yield from teacher_clip_problems(experiment, teacher, self.config)
 
     def detection(self) -> Problems:
         objective = self.objective

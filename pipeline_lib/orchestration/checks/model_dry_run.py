@@ -40,7 +40,7 @@ class _NotDownloadedError(Exception):
 
 
 def check_training(spec: TrainingSpec, protocols: Mapping[str, EvalConfig], num_classes: int | None) -> None:
-    """Check that an experiment's model and teacher accept its clips, and that its loss can be computed.
+    """Check that an experiment's model accepts its clips, and that its loss can be computed.
 
     Args:
         spec: The spec of the training job.
@@ -52,7 +52,7 @@ def check_training(spec: TrainingSpec, protocols: Mapping[str, EvalConfig], num_
     """
     student = _build(spec, num_classes or 2)
     teacher = _build(spec.teacher, num_classes or 2) if spec.teacher else None
-    _check_input_sizes(spec, protocols, student, teacher)
+    _check_input_size(spec, protocols, student)
 
     sampling = spec.recipe.sampling
     try:
@@ -85,9 +85,7 @@ def _build(spec: TrainingSpec, num_classes: int) -> VideoNetwork:
     return build_network(spec.model, num_classes, spec.modality)
 
 
-def _check_input_sizes(
-    spec: TrainingSpec, protocols: Mapping[str, EvalConfig], student: VideoNetwork, teacher: VideoNetwork | None
-) -> None:
+def _check_input_size(spec: TrainingSpec, protocols: Mapping[str, EvalConfig], student: VideoNetwork) -> None:
     sampling = spec.recipe.sampling
     size = InputSize("the model", student.input.num_frames, student.input.side)
     problems = [size.sampling_problem(sampling)]
@@ -95,19 +93,18 @@ def _check_input_sizes(
         problems.append(size.detection_problem())
     else:
         problems += [size.protocol_problem(name, protocol) for name, protocol in protocols.items()]
-    if teacher is not None:
-        size = InputSize("the teacher, which sees the student's clips,", teacher.input.num_frames, teacher.input.side)
-        problems.append(size.sampling_problem(sampling))
     if any(problems):
         raise UserError(" ".join(filter(None, problems)))
 
 
 def _try_loss(objective: TrainingObjective, student: VideoNetwork, teacher: VideoNetwork | None) -> None:
     """Compute the loss on random tensors that have the shapes of the networks' outputs."""
-    sampling = objective.spec.recipe.sampling
+    spec = objective.spec
+    sampling = spec.recipe.sampling
 
     def forward(network: VideoNetwork, _clip: torch.Tensor, names: Sequence[str]) -> Outputs:
-        shapes = network.endpoint_shapes(names, sampling.num_frames, sampling.crop)
+        clips = spec.teacher.recipe.sampling if spec.teacher and network is teacher else sampling
+        shapes = network.endpoint_shapes(names, clips.num_frames, clips.crop)
         return {name: torch.rand(_BATCH_SIZE, *shape, requires_grad=True) for name, shape in shapes.items()}
 
     batch = {name: torch.zeros(_BATCH_SIZE, dtype=torch.int64) for name in ("labels", "videos", "samples")}

@@ -14,7 +14,11 @@ from pipeline_lib.report.results import group_by
 Logs: TypeAlias = Mapping[str, Sequence[TrainingLog]]
 """Experiment → the training log of each replicate."""
 
-TRAINING_ACCURACIES = {"top1": "training clips", "knn_top1": "training clips, k-NN"}
+TRAINING_ACCURACIES = {
+    "top1": "training clips",
+    "teacher_top1": "the teacher, on its student's training clips",
+    "knn_top1": "training clips, k-NN",
+}
 """Logged accuracy → the title of its panel."""
 VALIDATION_TOP1 = "validation_top1"
 VALIDATION_VIDEOS = "validation_videos"

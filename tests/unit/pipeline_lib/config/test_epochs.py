@@ -27,6 +27,16 @@ def test_epochs_give_the_same_recipe_as_steps(planned: Any, debug_scale: float) 
     assert in_epochs.recipe.in_steps(480) == in_steps.recipe
 
 
+@pytest.mark.parametrize("debug_scale", [1.0, 0.3])
+def test_min_steps_stretches_the_whole_schedule_on_a_small_dataset_only(planned: Any, debug_scale: float) -> None:
+    in_epochs, in_steps = (
+        planned(overlay(overrides), {"debug_scale": debug_scale}).replicate("baseline_demo").recipe
+        for overrides in ({"epochs": 10, "min_steps": 200, "schedule": SCHEDULE}, IN_STEPS)
+    )
+    assert in_epochs.in_steps(7) == in_steps
+    assert in_epochs.in_steps(960).steps == 2 * in_steps.steps
+
+
 def test_the_estimate_counts_the_training_videos(planned: Any, tmp_path: Any) -> None:
     in_epochs, in_steps = (
         workload(planned(overlay(overrides), {"output": str(tmp_path)}), "baseline_demo")
@@ -41,6 +51,7 @@ def test_the_estimate_counts_the_training_videos(planned: Any, tmp_path: Any) ->
         ({"epochs": 10, "steps": 10}, "steps"),
         ({"steps": None}, "steps"),
         ({"epochs": 0}, "epochs"),
+        ({"min_steps": 10}, "min_steps"),
         ({"epochs": 10, "schedule": {"name": "step", "milestones": [5]}}, "milestones"),
         ({"epochs": 5, "schedule": SCHEDULE}, "milestone_epochs"),
         ({"epochs": 10, "schedule": {"milestone_epochs": [5]}}, "milestone_epochs"),

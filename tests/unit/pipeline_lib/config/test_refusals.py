@@ -227,8 +227,8 @@ MISTAKES: list[tuple[dict[str, Any], str, tuple[str, ...]]] = [
                 },
             }
         },
-        "experiments.d3d_demo.teacher",
-        ("flow_mvit", "56"),
+        "experiments.d3d_demo.overrides.sampling",
+        ("flow_mvit", "stride"),
     ),
     (
         one("d3d_demo", objective={"endpoint": "logits", "teacher_endpoint": "Mixed_4f"}),

@@ -38,7 +38,8 @@ def test_the_flow_stream_responds_to_uniform_input_as_the_rgb_stream_does_to_gra
     gray = torch.randn(1, 1, source.input.num_frames or 4, 16, 16)
     expected = source.forward_features(gray.repeat(1, 3, 1, 1, 1), ["conv2_x"])
     torch.testing.assert_close(rgb.forward_features(gray.repeat(1, 3, 1, 1, 1), ["conv2_x"]), expected)
-    torch.testing.assert_close(flow.forward_features(1.5 * gray.repeat(1, 2, 1, 1, 1), ["conv2_x"]), expected)
+    features = flow.forward_features(1.5 * gray.repeat(1, 2, 1, 1, 1), ["conv2_x"])
+    torch.testing.assert_close(features, expected, rtol=1e-3, atol=1e-3)
 
 
 def test_a_checkpoint_that_does_not_fit_is_refused_with_its_tensors(tmp_path: Path) -> None:

@@ -4,8 +4,7 @@ import torch.nn.functional as F
 from bare_objectives import objective_of
 
 from pipeline_lib.config.objectives import BUILTIN_DISTANCES, Classification, Distillation
-from pipeline_lib.objectives.base import cross_entropy
-from pipeline_lib.objectives.classification import balanced_weights
+from pipeline_lib.objectives.base import balanced_weights, cross_entropy
 from pipeline_lib.objectives.distillation import FeatureAdapter, resampling
 from pipeline_lib.objectives.distillation_loss import DistillationLoss
 from pipeline_lib.utils.errors import UserError

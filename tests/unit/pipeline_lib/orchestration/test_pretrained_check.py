@@ -85,6 +85,8 @@ def test_an_existing_file_is_checked_by_its_header(planned: Any, tmp_path: Path)
     imported(plan, "mine", model={"name": "i2d", "options": {}}, **image)
     plan.datasets_behind("baseline_demo")
     imported(plan, "mine", model={"name": "s3dg_slim", "options": {}}, modality="flow")
+    plan.datasets_behind("baseline_demo")
+    imported(plan, "mine", model={"name": "s3dg_slim", "options": {}}, modality="rgb+flow")
     with pytest.raises(UserError, match=r"flow.*rgb"):
         plan.datasets_behind("baseline_demo")
     path = imported(plan, "mine", model={"name": "s3dg_slim", "options": {}}, modality="rgb")
@@ -114,7 +116,7 @@ def test_an_offline_run_is_refused_with_three_remedies(
         "no network",
         "https://download.pytorch.org/models/googlenet-1378be20.pth",
         f"flowdistill weights import torchvision/googlenet FILE --root {tmp_path}",
-        "--config init_from=imported/NAME",
+        "--config init_from=FILE",
         "--config init_from=random",
     ):
         assert words in text
@@ -137,7 +139,7 @@ def test_a_file_without_a_download_url_is_reported_as_missing(planned: Any, tmp_
     for init_from, words in (
         (
             "slim/inception_v1",
-            "inception_v1_2016_08_28.*`init_from: imported/NAME`",
+            "inception_v1_2016_08_28.*`init_from: FILE`",
         ),
         ("imported/mine", r"weights import SOURCE FILE --output .*mine\.safetensors"),
     ):
