@@ -2,13 +2,22 @@
 # A target is a set of experiments that are trained, evaluated and reported together. The Snakefile defines a rule for
 # each target. The papers' tables in workflow/tables are targets too.
 demo:
-  description: Two-phase motion distillation with few labels and misleading backgrounds
-  experiments: [teacher_shapes, baseline_shapes, student_shapes]
-  compare: [[student_shapes, baseline_shapes]]
+  description: Motion distillation with few labels and misleading backgrounds
+  # These are the experiments of distill_shapes, whose settings are in presets/distillations.yaml.
+  experiments:
+    - distill_shapes_teacher
+    - distill_shapes_baseline
+    - distill_shapes_d3d
+    - distill_shapes_two_phase
+    - distill_shapes_two_stream
+  compare:
+    - [distill_shapes_d3d, distill_shapes_baseline]
+    - [distill_shapes_two_phase, distill_shapes_baseline]
+    - [distill_shapes_two_stream, distill_shapes_baseline]
   notes:
     - The videos are synthetic and show 8 motions. The background color gives away the class in training, but not in validation.
-    - This task is designed to favor the student, which also sees five times as many videos as the baseline.
-    - Two-phase distillation is neither D3D nor MoDist. See docs/results.md for experiments on real video.
+    - This task is an illustration. It is designed to favor the students, which also see five times as many videos as the baseline.
+    - See docs/results.md for experiments on real video.
 demo_d3d:
   description: D3D's own recipe with a small S3D-G on synthetic videos
   experiments: [teacher_demo, baseline_demo, d3d_demo, d3d_demo_transfer, rgb_flow_demo, rgb_rgb_demo]

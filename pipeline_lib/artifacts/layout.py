@@ -117,6 +117,10 @@ class Layout:
         except ValueError:
             return None
 
+    def presets(self) -> Path:
+        """Return the file with the preset that each target ``distill_NAME`` has last been run with."""
+        return self.root / "presets.json"
+
     def speeds(self) -> Path:
         """Return the file with the rates that ``flowdistill doctor`` has measured."""
         return self.root / "speeds.json"

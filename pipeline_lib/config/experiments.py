@@ -1,5 +1,6 @@
 """Configuration of experiments, ensembles, targets and evaluation protocols."""
 
+from copy import deepcopy
 from typing import Annotated, Any, Literal
 
 from pydantic import AfterValidator, Field, NonNegativeInt, PositiveInt, model_validator
@@ -7,7 +8,7 @@ from pydantic import AfterValidator, Field, NonNegativeInt, PositiveInt, model_v
 from pipeline_lib.config.base import Fraction, PositiveFraction, Section
 from pipeline_lib.config.models import ModelConfig
 from pipeline_lib.config.objectives import Classification, Objective
-from pipeline_lib.config.training import PadMode
+from pipeline_lib.config.training import PadMode, merged
 from pipeline_lib.utils.errors import UserError
 
 PUBLISHERS = (
@@ -196,3 +197,21 @@ def member_name(member: str) -> tuple[str, int | None]:
     """Parse ``NAME`` or ``NAME@SEED`` into the experiment name and the seed (None if absent)."""
     name, at, seed = member.partition("@")
     return name, int(seed) if at and seed.isdecimal() else None
+
+
+def inherit(parent: dict[str, Any], child: dict[str, Any]) -> dict[str, Any]:
+    """Merge two experiments deeply, but drop the options of a model or objective that the child replaces by another."""
+    values: dict[str, Any] = merged(deepcopy(parent), child)
+    for key in ("model", "objective"):
+        old = parent.get(key)
+        new = child.get(key)
+        if isinstance(old, dict) and isinstance(new, dict) and new.get("name", old.get("name")) != old.get("name"):
+            values[key] = new
+    # A length in steps and a length in epochs replace each other.
+    lengths = child.get("overrides")
+    if isinstance(lengths, dict) and isinstance(values["overrides"], dict):
+        for key, replaced in (("steps", ("epochs", "min_steps")), ("epochs", ("steps",))):
+            if lengths.get(key) is not None:
+                for name in set(replaced) - set(lengths):
+                    values["overrides"].pop(name, None)
+    return values

@@ -67,6 +67,8 @@ class NetworkOptions(Section):
 
     takes_pairs: ClassVar[bool] = False
     """Whether RGB clips consist of frame pairs (``SamplingConfig.frame_offset``)."""
+    takes_flow: ClassVar[bool] = True
+    """Whether the family can be built for optical flow, as well as for RGB."""
     shape_options: ClassVar[tuple[str, ...]] = ()
     """The options in ``shapes``, for a family in which none depends on another."""
     image_family: ClassVar[str | None] = None
@@ -508,10 +510,13 @@ class MotionEncoderOptions(NetworkOptions):
 
     endpoints: ClassVar[tuple[str, ...]] = ("cells",)
     takes_pairs: ClassVar[bool] = True
+    takes_flow: ClassVar[bool] = False
 
 
 class PretrainedOptions(NetworkOptions):
     """Options for a pretrained backbone with a new linear classifier (pipeline_lib/models/backbone.py)."""
+
+    takes_flow: ClassVar[bool] = False
 
     endpoints: ClassVar[tuple[str, ...]] = ("stage1", "stage2", "stage3", "stage4", "features")
     """The outputs after each quarter of the backbone's layers, and the pooled features."""

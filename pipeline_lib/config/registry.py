@@ -39,6 +39,8 @@ class Format(NamedTuple):
     """Whether videos are commonly stored already trimmed to the annotated segment."""
     has_boxes: bool = False
     """Whether the format has keyframes with boxes (action detection)."""
+    has_video_labels: bool = True
+    """Whether whole videos have classes, as classification needs."""
     folders_of_frames: bool = False
     """Whether each video is a directory of images instead of a file."""
     seconds_per_video: float = 10.0
@@ -112,6 +114,7 @@ FORMATS: dict[str, Format] = {
         },
         optional_lists=("excluded_train", "excluded_validation"),
         often_pretrimmed=True,
+        has_video_labels=False,
         has_boxes=True,
         seconds_per_video=901.0,
     ),
@@ -119,6 +122,7 @@ FORMATS: dict[str, Format] = {
         "pipeline_lib.tasks.detection.box_tables:read_boxes_table",
         any_list={"train": "a CSV with path,time,x1,y1,x2,y2,label[,person][,subset]"},
         is_custom=True,
+        has_video_labels=False,
         has_boxes=True,
     ),
     "jhmdb": Format(

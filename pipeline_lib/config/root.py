@@ -12,6 +12,7 @@ from pydantic import Discriminator, Field, PositiveInt, Tag, TypeAdapter, field_
 
 from pipeline_lib.config.base import PathText, PositiveFraction, Section
 from pipeline_lib.config.data import DatasetConfig, Filter, FrameFormat, Motion, Name
+from pipeline_lib.config.distillations import DistillConfig, DistillPreset
 from pipeline_lib.config.download import Download
 from pipeline_lib.config.experiments import (
     IMAGENET,
@@ -102,6 +103,9 @@ class Config(Section):
     """Sources of person boxes for action detection. Protocols refer to them by name."""
     protocols: dict[Name, EvalConfig]
     recipes: dict[Name, Recipe] = {}
+    distillations: dict[Name, DistillConfig] = {}
+    """Settings of the targets ``distill_NAME``, by the name of the dataset. A dataset needs no entry to have one."""
+    distill_presets: dict[Name, DistillPreset] = {}
     experiments: dict[Name, AnyExperiment] = {}
     targets: dict[Name, Target] = {}
     """Named sets of experiments. ``evaluate`` and ``report`` cover those in ``select``."""

@@ -9,7 +9,6 @@ import json
 import re
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
-from copy import deepcopy
 from pathlib import Path
 from typing import Any, get_origin
 
@@ -17,11 +16,11 @@ import yaml
 from pydantic import ValidationError
 
 from pipeline_lib.config.errors import combine_errors, nodes_at, problems_of
-from pipeline_lib.config.experiments import Experiment
+from pipeline_lib.config.experiments import Experiment, inherit
 from pipeline_lib.config.merge import COMMAND_LINE, WORKFLOW_FOLDER, Key, Sources, SweepPoint, read_sources
 from pipeline_lib.config.root import Config
-from pipeline_lib.config.training import merged
 from pipeline_lib.orchestration.checks.config_references import check_references
+from pipeline_lib.orchestration.distill_targets import add_distill_targets
 from pipeline_lib.plugins import load_plugins
 from pipeline_lib.utils.caches import PACKAGE
 from pipeline_lib.utils.errors import UserError, nearest
@@ -89,7 +88,7 @@ def _apply_setting(sources: Sources, setting: str) -> None:
     section = Config.model_fields.get(key[0])
     # A key inside an unknown entry would create an entry without its required keys.
     if len(key) > 2 and section is not None and get_origin(section.annotation) is dict:
-        entries = sources.values.get(key[0])
+        entries = sources.values.get("datasets" if key[0] == "distillations" else key[0])
         names = list(entries) if isinstance(entries, dict) else []
         if key[1] not in names:
             raise UserError(f"{SET} {setting}: there is no `{key[1]}` in {key[0]}. {nearest(key[1], names)}")
@@ -133,17 +132,6 @@ def _error(sources: Sources, name: str, key: str, message: str) -> UserError:
     return UserError(f"{sources.origin(('experiments', name, key))}: experiments.{name}.{key}: {message}")
 
 
-def _inherit(parent: dict[str, Any], child: dict[str, Any]) -> dict[str, Any]:
-    """Merge deeply, but drop the options of a model or objective that the child replaces by another."""
-    values: dict[str, Any] = merged(deepcopy(parent), child)
-    for key in ("model", "objective"):
-        old = parent.get(key)
-        new = child.get(key)
-        if isinstance(old, dict) and isinstance(new, dict) and new.get("name", old.get("name")) != old.get("name"):
-            values[key] = new
-    return values
-
-
 def _extend(sources: Sources, entries: dict[str, Any], chain: list[str]) -> dict[str, Any]:
     name = chain[-1]
     values = dict(entries[name])
@@ -156,7 +144,7 @@ def _extend(sources: Sources, entries: dict[str, Any], chain: list[str]) -> dict
         raise _error(sources, name, "extends", f"this is a cycle: {' → '.join([*chain, parent])}.")
     # The parent's description may name the very settings that the child changes.
     not_inherited = {"sweep": {}, "description": f"Variant of {parent}"}
-    return _inherit(_extend(sources, entries, [*chain, parent]) | not_inherited, values)
+    return inherit(_extend(sources, entries, [*chain, parent]) | not_inherited, values)
 
 
 def _slug(value: Any) -> str:
@@ -183,7 +171,7 @@ def _sweep(sources: Sources, name: str, base: dict[str, Any], sweep: Any) -> Non
         for key, value in zip(sweep, point, strict=True):
             variant += f"_{key.rpartition('.')[2]}_{_slug(value)}"
             settings.append(f"{key}={value}")
-            values = _inherit(values, _nested(key.split("."), value))
+            values = inherit(values, _nested(key.split("."), value))
         if variant in sources.values["experiments"]:
             raise _error(sources, name, "sweep", f"the experiment `{variant}` would be defined twice.")
         values["description"] = f"{base.get('description', name)} ({', '.join(settings)})"
@@ -248,6 +236,7 @@ def load(
     changes: Mapping[str, Any] | None = None,
     settings: Sequence[str] = (),
     requested: Iterable[str] | None = None,
+    on_gpu_cluster: bool = False,
 ) -> tuple[Config, Sources]:
     """Read, merge and validate the configuration. Also return the file that set each value.
 
@@ -258,31 +247,38 @@ def load(
         settings: Dotted ``KEY=VALUE`` overrides, applied last.
         requested: Targets, or paths or arguments that contain their names. Built-in experiments that neither these nor
             the user's configuration need are not loaded. None loads all.
+        on_gpu_cluster: Whether the jobs are submitted to GPUs, which ``preset: auto`` has to know.
 
     Raises:
         UserError: If the configuration is invalid. The message gives the file, key, value and closest valid name.
     """
     values, snakemake_settings = of_snakemake(changes)
     settings = [*snakemake_settings, *settings]
-    if requested is not None:
+
+    def resolve(sources: Sources, words: list[str] | None) -> tuple[Config, Sources]:
+        sources.merge(_retyped(values, (), sources.values), COMMAND_LINE)
+        # These settings may refer to the experiments of a target distill_NAME, which the other settings shape.
+        late_settings = [setting for setting in settings if setting.strip().startswith(("experiments.", "targets."))]
+        for setting in settings:
+            if setting not in late_settings:
+                _apply_setting(sources, setting)
+        _load_plugins(sources)
+        add_distill_targets(sources, words, on_gpu_cluster)
+        for setting in late_settings:
+            _apply_setting(sources, setting)
+
+        expand_variants(sources)
+        return validate(sources, base), sources
+
+    words = None if requested is None else [*requested, *settings]
+    if words is not None:
         # After an error everything is loaded, so that the message can suggest any name.
         with suppress(UserError):
-            return _resolve(read_sources(base, overlays, values, [*requested, *settings]), values, settings, base)
-    return _resolve(read_sources(base, overlays, values, None), values, settings, base)
+            return resolve(read_sources(base, overlays, values, words), words)
+    return resolve(read_sources(base, overlays, values, None), words)
 
 
-def _resolve(
-    sources: Sources, changes: Mapping[str, Any], settings: Sequence[str], base: Path
-) -> tuple[Config, Sources]:
-    sources.merge(_retyped(changes, (), sources.values), COMMAND_LINE)
-    for setting in settings:
-        _apply_setting(sources, setting)
-    expand_variants(sources)
-    return validate(sources, base), sources
-
-
-def validate(sources: Sources, base: Path) -> Config:
-    """Load the plug-ins and validate merged configuration values. ``base`` is the path of config.yaml."""
+def _load_plugins(sources: Sources) -> None:
     plugins = sources.values.get("plugins", [])
     try:
         if not isinstance(plugins, list):
@@ -291,6 +287,11 @@ def validate(sources: Sources, base: Path) -> Config:
         load_plugins(plugins, allow_edits=True)
     except UserError as error:
         raise UserError(f"{sources.origin(('plugins',))}: plugins: {error}") from error
+
+
+def validate(sources: Sources, base: Path) -> Config:
+    """Load the plug-ins and validate merged configuration values. ``base`` is the path of config.yaml."""
+    _load_plugins(sources)
     try:
         # JSON's rules fit: a list may become a tuple and 1 a float, but "3" is not a number.
         text = json.dumps(sources.values, default=str)

@@ -108,6 +108,7 @@ def load_plan(
     changes: Mapping[str, Any] | None = None,
     settings: Sequence[str] = (),
     requested: Iterable[str] | None = None,
+    on_gpu_cluster: bool = False,
 ) -> "Plan":
     """Load and validate a configuration, and plan its jobs.
 
@@ -117,9 +118,11 @@ def load_plan(
         changes: Values that override all files.
         settings: Dotted ``KEY=VALUE`` overrides (``--set``), applied last.
         requested: Load only the built-in experiments that these targets or the configuration need. None loads all.
+        on_gpu_cluster: Whether the jobs are submitted to GPUs, which ``preset: auto`` has to know.
     """
     base = Path(relative_path(folder or find_project())) / CONFIGURATION_FILE
-    configuration, sources = load(base, [Path(path) for path in overlays], changes, settings, requested)
+    files = [Path(path) for path in overlays]
+    configuration, sources = load(base, files, changes, settings, requested, on_gpu_cluster)
     return Plan(configuration, sources, base)
 
 

@@ -1,47 +1,4 @@
 # yaml-language-server: $schema=../schemas/experiments.json
-# `demo` shows two-phase distillation, a method for small datasets that is neither D3D nor MoDist (docs/method.md).
-# The baseline gets as many steps as the teacher and both phases together, but it cannot use the unlabeled videos.
-teacher_shapes:
-  description: Flow teacher, 200 steps on the labeled videos
-  stage: train_teacher
-  dataset: shapes
-  train_fraction: 0.2
-  frame_format: short64_native
-  modality: flow
-  motion: dis_pairs
-  model: {name: motion_net_small}
-  recipe: demo_pairs
-  objective: {name: classification, label_smoothing: 0.1}
-  protocols: [two_clips]
-
-stem_shapes:
-  description: Phase 1, an RGB stem learns the teacher's early features from all videos, without labels
-  stage: distill
-  dataset: shapes
-  frame_format: short64_native
-  model: {name: motion_net_small}
-  teacher: teacher_shapes
-  recipe: demo_pairs
-  overrides: {steps: 500, schedule: {lr: 0.01}, optimizer: {weight_decay: 0.01}, sampling: {color_mixing: true}}
-  objective: {name: stem_distillation, endpoints: [stem, block1]}
-  protocols: []
-
-student_shapes:
-  extends: teacher_shapes
-  description: Two-phase student, which needs no flow at inference
-  stage: finetune
-  modality: rgb
-  motion: null
-  init_from: stem_shapes
-  overrides: {steps: 100, schedule: {lr: 0.001}, sampling: {color_mixing: true}}
-
-baseline_shapes:
-  extends: student_shapes
-  description: RGB baseline with the same network and augmentation, 800 steps
-  stage: train_baseline
-  init_from: random
-  overrides: {steps: 800, schedule: {lr: 0.003}}
-
 # `demo_d3d`: D3D's joint training of S3D-G, about ten minutes on two CPU cores.
 _demo: &demo
   dataset: synthetic

@@ -29,6 +29,7 @@ protocols:
   one_view_256: {num_clips: 1, num_crops: 1, crop: 256}
   # For networks that were trained on 128 × 128 crops.
   thirty_views_128: {num_clips: 10, num_crops: 3, crop: 128}
+  twelve_views: {num_clips: 4, num_crops: 3}
   two_clips: {num_clips: 2, num_crops: 1}
   # Action detection on all keyframes, using either the annotated boxes or the network's own proposals.
   keyframes: {num_clips: all_frames}

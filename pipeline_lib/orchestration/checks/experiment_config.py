@@ -161,7 +161,7 @@ class _Checks:
         teacher = self.teacher
         if objective.is_frozen and len(self.streams) > 1:
             yield "modality", "a frozen backbone supports one classifier, but `rgb+flow` models have two."
-        if self.model_name in ("hub", "motion_encoder") and experiment.modality != "rgb":
+        if not self.options.takes_flow and experiment.modality != "rgb":
             yield "modality", f"the model `{self.model_name}` takes only RGB. Set `rgb`, or choose another model."
         if experiment.modality not in objective.modalities:
             yield (

@@ -98,7 +98,7 @@ def test_seeds_that_share_a_teacher_are_reported() -> None:
         ({"extends": "random_demo_boxes", "objective": {"endpoint": "logits"}}, {}, "mine.objective.endpoint"),
         ({"extends": "baseline_demo", "recipe": "public", "init_from": "random_demo_boxes"}, {}, "init_from.*steps"),
         (
-            {"extends": "d3d_demo", "teacher": "baseline_shapes", "objective": {"endpoint": "logits"}},
+            {"extends": "d3d_demo", "teacher": "distill_shapes_baseline", "objective": {"endpoint": "logits"}},
             {},
             "mine.teacher.*pairs",
         ),

@@ -1,0 +1,95 @@
+"""Configuration of the targets ``distill_NAME``, which run D3D's comparison on any classification dataset."""
+
+from typing import Any
+
+from pydantic import Field, NonNegativeFloat, NonNegativeInt, PositiveFloat, PositiveInt, field_validator
+
+from pipeline_lib.config.base import PositiveFraction, Section
+from pipeline_lib.config.models import ModelConfig
+
+# The settings reach the jobs only through the experiments that they are expanded to.
+EXCLUDE_FROM_FINGERPRINT = True
+
+PREFIX = "distill_"
+"""The prefix that turns the name of a dataset into the name of its target."""
+AUTO = "auto"
+
+
+class PresetTraining(Section):
+    """How one training of a preset differs from the RGB baseline."""
+
+    length: PositiveFloat = 1.0
+    """Length of the schedule, relative to the baseline's."""
+    overrides: dict[str, Any] = {}
+    """Overrides of the preset's recipe."""
+
+
+class DistillPreset(Section):
+    """The defaults of a target ``distill_NAME``."""
+
+    description: str
+    notes: list[str] = []
+    """Notes that are printed before training, and shown in the report."""
+    model: ModelConfig
+    pretrained: bool
+    """Start from the model's published video weights or, if it has none, from ImageNet weights."""
+    frame_format: str
+    large_frame_format: str
+    """The frame format for models whose clips do not fit into ``frame_format``."""
+    motion: str
+    recipe: str
+    objective: dict[str, Any] = {}
+    """Options of the loss on the labels."""
+    protocols: list[str]
+    teacher: PresetTraining = PresetTraining()
+    student: PresetTraining = PresetTraining()
+    stem: PresetTraining = PresetTraining()
+    """Phase 1 of two-phase distillation."""
+    two_phase: PresetTraining = PresetTraining()
+    """Phase 2 of two-phase distillation."""
+
+
+class DistillConfig(Section):
+    """The settings of the target ``distill_NAME`` for the dataset ``NAME`` (docs/distill.md). All are optional."""
+
+    preset: str = AUTO
+    """A key of ``distill_presets``. ``auto`` chooses ``gpu`` if the jobs have a GPU and ``small`` otherwise, unless
+    ``model`` suits only one of them. The output folder remembers that choice."""
+    model: ModelConfig | None = None
+    """The network of both streams. If it takes only RGB, the teacher keeps the preset's."""
+    init_from: str | None = None
+    """The initial weights of both streams: published weights, a checkpoint file, ``imagenet`` or ``random``. If null,
+    the preset decides."""
+    distill_weight: list[NonNegativeFloat] = Field(default=[1.0], min_length=1)
+    """λ, the weight of the distillation loss. Each value trains a student. D3D uses 1 (section 5.3)."""
+    seeds: list[NonNegativeInt] = Field(default=[0], min_length=1)
+    """Each seed trains every model again, including the teacher."""
+    splits: list[PositiveInt] | None = None
+    """The splits to run. If null, all splits of the dataset."""
+    two_phase: bool = False
+    """Also train a student by two-phase distillation (docs/method.md), in as many steps as the baseline."""
+    train_fraction: PositiveFraction = 1.0
+    """Fraction of each class's training videos whose labels are used."""
+    unlabeled: bool = False
+    """Let the students also learn from the videos without labels. This needs a length in ``overrides.steps``."""
+    frame_format: str | None = None
+    """A key of ``frame_formats``. If null, the preset's."""
+    motion: str | None = None
+    """The teacher's optical flow, a key of ``motions``. If null, the preset's."""
+    objective: dict[str, Any] = {}
+    """Options of the loss on the labels, for every model: ``label_smoothing``, ``class_weights``, ``multi_label``."""
+    overrides: dict[str, Any] = {}
+    """Overrides of the preset's recipe, for every model. A length is that of the baseline and the D3D student, and the
+    other trainings keep their proportions."""
+
+    @field_validator("distill_weight", "seeds", mode="before")
+    @classmethod
+    def _accept_one_value(cls, value: Any) -> Any:
+        return [value] if isinstance(value, int | float) else value
+
+    @field_validator("distill_weight", "seeds")
+    @classmethod
+    def _check_unique(cls, values: list[float]) -> list[float]:
+        if len(set(values)) < len(values):
+            raise ValueError(f"{values} lists a value twice")
+        return values

@@ -1,0 +1,41 @@
+# yaml-language-server: $schema=../schemas/config.json
+# The defaults of the targets distill_NAME (docs/distill.md). The two phases together are as long as the baseline.
+distill_presets:
+  gpu:
+    description: pretrained networks and TV-L1 flow, for a GPU
+    model: {name: torchvision/r2plus1d_18}
+    pretrained: true
+    # torchvision trained its Kinetics weights on 16 frames at 15 fps.
+    frame_format: short128_15fps
+    large_frame_format: short256_15fps
+    motion: tvl1
+    recipe: distill_gpu
+    objective: {label_smoothing: 0.1}
+    protocols: [ten_clips]
+    stem: {length: 0.4, overrides: {schedule: {lr: 0.001}}}
+    two_phase: {length: 0.6}
+  small:
+    description: small networks that train from scratch, for a CPU
+    notes:
+      - These small networks show what distillation changes. For the best accuracy on a CPU, use `flowdistill fit`.
+    model: {name: motion_net_small}
+    pretrained: false
+    frame_format: short64_contrast
+    large_frame_format: short256_native
+    motion: dis_pairs
+    recipe: distill_small
+    objective: {label_smoothing: 0.1}
+    protocols: [twelve_views]
+    teacher: {length: 0.5, overrides: {schedule: {lr: 0.003}}}
+    stem: {length: 0.6, overrides: {schedule: {lr: 0.01}, optimizer: {weight_decay: 0.01}}}
+    two_phase: {length: 0.4, overrides: {schedule: {lr: 0.002}}}
+
+distillations:
+  # The target `demo`. Only a fifth of the videos have labels, and the students also learn from the others.
+  shapes:
+    preset: small
+    two_phase: true
+    train_fraction: 0.2
+    unlabeled: true
+    frame_format: short48_native
+    overrides: {steps: 600, sampling: {short_side: null, resize: [48, 48], area: [0.7, 1.0]}}
