@@ -31,13 +31,9 @@ HELD_OUT = "subject4"
 MIN_SECONDS = 1.5
 MAX_SECONDS = 2.0
 FRAME_OFFSET = 2
-"""The distance between the two frames of a pair, as in the recipe ``demo_pairs``."""
-STUDENT = "student_falls"
-EXPERIMENTS = {
-    "teacher_falls": {"extends": "teacher_shapes", "dataset": "falls", "train_fraction": 1.0},
-    "stem_falls": {"extends": "stem_shapes", "dataset": "falls", "teacher": "teacher_falls"},
-    STUDENT: {"extends": "student_shapes", "dataset": "falls", "train_fraction": 1.0, "init_from": "stem_falls"},
-}
+"""The distance between the two frames of a pair, as in the recipe ``distill_small``."""
+STUDENT = "distill_falls_two_phase"
+SETTINGS = {"preset": "small", "two_phase": True, "overrides": {"steps": 600}}
 
 
 class Example(NamedTuple):
@@ -81,7 +77,7 @@ def train(clips: pd.DataFrame, videos: Path, root: Path) -> None:
         "num_shards": 1,
     }
     write_bytes(table, clips.to_csv(index=False).encode())
-    write_json(configfile, {"output": str(root), "datasets": {"falls": dataset}, "experiments": EXPERIMENTS})
+    write_json(configfile, {"output": str(root), "datasets": {"falls": dataset}, "distillations": {"falls": SETTINGS}})
 
     if run_workflow(REPOSITORY, [f"{STUDENT}/finetune"], ["--cores", "1", "--configfile", str(configfile)]) != 0:
         sys.exit("The training did not finish. Repeat this command to resume.")

@@ -5,7 +5,20 @@ from typing import Annotated, Any
 
 import typer
 
-from flowdistill.cli import analysis, common, fit, flow, listing, maintenance, models, predict, records, trust, workflow
+from flowdistill.cli import (
+    analysis,
+    common,
+    distill,
+    fit,
+    flow,
+    listing,
+    maintenance,
+    models,
+    predict,
+    records,
+    trust,
+    workflow,
+)
 from pipeline_lib import __version__
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.platforms import require_posix
@@ -14,6 +27,7 @@ app = common.App(add_completion=False, no_args_is_help=True, context_settings={"
 
 _PANELS: dict[str, list[Any]] = {
     "Train on your own videos": [
+        distill.distill,
         fit.fit,
         fit.review,
         fit.history,
@@ -42,7 +56,7 @@ _PANELS: dict[str, list[Any]] = {
     "Check and clean up": [workflow.doctor, maintenance.gc, maintenance.verify, maintenance.provenance],
 }
 # These start or prepare Snakemake's jobs, which need bash and POSIX signals.
-_WORKFLOW_COMMANDS = ("run", "status", "estimate", "doctor", "train", "evaluate")
+_WORKFLOW_COMMANDS = ("distill", "run", "status", "estimate", "doctor", "train", "evaluate")
 
 for panel, commands in _PANELS.items():
     for command in commands:
@@ -51,6 +65,8 @@ for panel, commands in _PANELS.items():
         else:
             # Everything after the target of `run` belongs to Snakemake.
             settings = {"allow_interspersed_args": command is not workflow.run}
+            if command is distill.distill:
+                settings |= {"allow_extra_args": True, "ignore_unknown_options": True}
             app.command(rich_help_panel=panel, context_settings=settings)(command)
 app.command(hidden=True)(maintenance.schema)
 app.command(hidden=True)(predict.infer_shard)
@@ -64,9 +80,10 @@ def _root(
 ) -> None:
     """Train, distill and evaluate action recognition models, starting from raw video.
 
-    flowdistill fit clips -o run      train on your own videos
-    flowdistill predict run new.mp4   use that model
-    flowdistill run demo              run every stage on synthetic videos
+    flowdistill distill clips -o d3d   run D3D's comparison on your dataset
+    flowdistill fit clips -o run       train a classifier without a GPU
+    flowdistill predict run new.mp4    use that model
+    flowdistill run demo               run every stage on synthetic videos
     """
     if context.invoked_subcommand in _WORKFLOW_COMMANDS:
         require_posix(f"`flowdistill {context.invoked_subcommand}` is part of the training workflow, which")

@@ -118,7 +118,7 @@ class Layout:
             return None
 
     def presets(self) -> Path:
-        """Return the file with the preset that each target ``distill_NAME`` has last been run with."""
+        """Return the file with the preset that ``preset: auto`` has chosen for each target ``distill_NAME``."""
         return self.root / "presets.json"
 
     def speeds(self) -> Path:

@@ -76,6 +76,8 @@ class DistillConfig(Section):
     """A key of ``frame_formats``. If null, the preset's."""
     motion: str | None = None
     """The teacher's optical flow, a key of ``motions``. If null, the preset's."""
+    protocols: list[str] | None = None
+    """The evaluation protocols, keys of ``protocols``. If null, the preset's."""
     objective: dict[str, Any] = {}
     """Options of the loss on the labels, for every model: ``label_smoothing``, ``class_weights``, ``multi_label``."""
     overrides: dict[str, Any] = {}

@@ -95,6 +95,8 @@ class Sources:
     """The built-in files."""
     sweep_points: dict[str, SweepPoint] = field(default_factory=dict)
     """The experiments that sweeps have created."""
+    chosen_presets: dict[str, str] = field(default_factory=dict)
+    """The presets that ``preset: auto`` has chosen for this hardware, by dataset."""
 
     def merge(self, values: Mapping[str, Any], origin: str) -> None:
         """Merge in ``values`` from ``origin``. Mappings are merged recursively; other values are replaced."""

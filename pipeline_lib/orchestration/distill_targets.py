@@ -64,12 +64,17 @@ def add_distill_targets(sources: Sources, requested: Iterable[str] | None, on_gp
         if is_needed and not _why_no_target(name, datasets, targets):
             _Template(sources, name, on_gpu_cluster).add()
 
+    for name, entry in experiments.items():
+        if name.startswith(PREFIX) and isinstance(entry, dict) and not entry.keys() & {"stage", "members", "extends"}:
+            others = [other for other in experiments if other != name]
+            raise _error(sources, ("experiments", name), f"there is no such experiment. {nearest(name, others)}")
 
-def remember_presets(config: Config, datasets: Iterable[str]) -> None:
-    """Store the presets of these datasets, so that ``preset: auto`` means the same later and on other machines."""
+
+def remember_presets(config: Config, sources: Sources) -> None:
+    """Store the presets that ``auto`` has chosen, so that it means the same later and on other machines."""
     path = Layout(Path(config.output)).presets()
     stored = _stored_presets(config.output)
-    presets = stored | {name: config.distillations[name].preset for name in datasets}
+    presets = stored | sources.chosen_presets
     if presets != stored:
         write_checked_json(path, {"presets": presets})
 
@@ -130,8 +135,11 @@ class _Template:
                 "unlabeled videos make the students' epochs longer than the baseline's. Give all of them the same "
                 "length, as in `overrides: {steps: 2000}`.",
             )
-        parsed_objective = {"name": "classification"} | self.label_loss
-        self._parsed(LabelLoss, parsed_objective, "distillations", self.dataset, "objective")
+        label_loss = {"name": "classification"} | self.label_loss
+        self._parsed(LabelLoss, label_loss, "distillations", self.dataset, "objective")
+        weight_key = ("experiments", self._name("d3d"), "objective", "distill_weight")
+        if weight_key in self.sources.origins:
+            raise _error(self.sources, weight_key, f"set distillations.{self.dataset}.distill_weight instead.")
 
         experiments = self._d3d_experiments() | (self._two_phase_experiments() if settings.two_phase else {})
         for role, values in experiments.items():
@@ -195,7 +203,7 @@ class _Template:
             return stored[self.dataset]
         device = flatten({"hardware": values.get("hardware")}).get("hardware.device", AUTO)
         has_gpu = device == "cuda" or (device == AUTO and (self.on_gpu_cluster or visible_gpus()))
-        return GPU if has_gpu else SMALL
+        return self.sources.chosen_presets.setdefault(self.dataset, GPU if has_gpu else SMALL)
 
     @cached_property
     def preset(self) -> DistillPreset:
@@ -209,6 +217,10 @@ class _Template:
     @property
     def motion(self) -> str:
         return self.settings.motion or self.preset.motion
+
+    @property
+    def protocols(self) -> list[str]:
+        return self.settings.protocols or self.preset.protocols
 
     @property
     def label_loss(self) -> dict[str, Any]:
@@ -282,7 +294,7 @@ class _Template:
             "splits": self._splits(),
             "seeds": self.settings.seeds,
             "train_fraction": self.settings.train_fraction,
-            "protocols": self.preset.protocols,
+            "protocols": self.protocols,
         }
 
     def _d3d_experiments(self) -> dict[str, dict[str, Any]]:
@@ -303,7 +315,7 @@ class _Template:
         two_stream = {
             "description": "Two-stream ensemble, which needs flow at inference",
             "members": [self._name("baseline"), self._name("teacher")],
-            "protocols": self.preset.protocols,
+            "protocols": self.protocols,
         }
         return {"teacher": teacher, "baseline": baseline, "d3d": student, "two_stream": two_stream}
 

@@ -15,6 +15,7 @@ from typing import Any, get_origin
 import yaml
 from pydantic import ValidationError
 
+from pipeline_lib.config.distillations import PREFIX
 from pipeline_lib.config.errors import combine_errors, nodes_at, problems_of
 from pipeline_lib.config.experiments import Experiment, inherit
 from pipeline_lib.config.merge import COMMAND_LINE, WORKFLOW_FOLDER, Key, Sources, SweepPoint, read_sources
@@ -90,7 +91,8 @@ def _apply_setting(sources: Sources, setting: str) -> None:
     if len(key) > 2 and section is not None and get_origin(section.annotation) is dict:
         entries = sources.values.get("datasets" if key[0] == "distillations" else key[0])
         names = list(entries) if isinstance(entries, dict) else []
-        if key[1] not in names:
+        # The experiments of a target distill_NAME are added later, and their names are checked then.
+        if key[1] not in names and not key[1].startswith(PREFIX):
             raise UserError(f"{SET} {setting}: there is no `{key[1]}` in {key[0]}. {nearest(key[1], names)}")
     try:
         value = text if _wants_text(key, sources.values) else value_of(text)
@@ -257,16 +259,10 @@ def load(
 
     def resolve(sources: Sources, words: list[str] | None) -> tuple[Config, Sources]:
         sources.merge(_retyped(values, (), sources.values), COMMAND_LINE)
-        # These settings may refer to the experiments of a target distill_NAME, which the other settings shape.
-        late_settings = [setting for setting in settings if setting.strip().startswith(("experiments.", "targets."))]
         for setting in settings:
-            if setting not in late_settings:
-                _apply_setting(sources, setting)
+            _apply_setting(sources, setting)
         _load_plugins(sources)
         add_distill_targets(sources, words, on_gpu_cluster)
-        for setting in late_settings:
-            _apply_setting(sources, setting)
-
         expand_variants(sources)
         return validate(sources, base), sources
 

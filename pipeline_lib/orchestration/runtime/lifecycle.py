@@ -19,6 +19,8 @@ from pipeline_lib.artifacts.progress import log_to_stderr
 from pipeline_lib.orchestration.checks.config_references import RULES
 from pipeline_lib.orchestration.checks.preflight import Preflight
 from pipeline_lib.orchestration.code_edits import CodeEdits, find_code_edits
+from pipeline_lib.orchestration.distill_summary import describe_distillation, pending_distillations
+from pipeline_lib.orchestration.distill_targets import remember_presets
 from pipeline_lib.orchestration.plan import Plan, load_plan
 from pipeline_lib.orchestration.reruns import Reruns
 from pipeline_lib.orchestration.runtime import result_options
@@ -27,6 +29,7 @@ from pipeline_lib.orchestration.runtime.interrupts import INTERRUPTED, WATCHER, 
 from pipeline_lib.orchestration.runtime.invocations import registered, workflow_record
 from pipeline_lib.orchestration.runtime.monitor import monitored, publish_plan
 from pipeline_lib.orchestration.runtime.process import prepare_process, supervise_jobs
+from pipeline_lib.orchestration.runtime.profiles import gpus_by_rule
 from pipeline_lib.orchestration.runtime.snapshot import code_folder, load_snapshot_plan, take_snapshot
 from pipeline_lib.utils.caches import PACKAGE, SNAPSHOT, linked_package
 from pipeline_lib.utils.errors import UserError, machine_fault
@@ -81,6 +84,7 @@ class Invocation:
         log_to_stderr()
         self.flags = read_flags(sys.argv)
         self._changes = changes
+        self._announced: set[str] = set()
         self._set_shell_prefix = set_shell_prefix
         self._registration = ExitStack()
         self._scratch = tempfile.TemporaryDirectory()
@@ -96,7 +100,7 @@ class Invocation:
         else:
             self.project = Path(snakefile).absolute().parent
             _check_folder_name("project", self.project)
-            self.plan = load_plan(self.project, changes=changes, requested=self._requested_names())
+            self.plan = self._load_plan(self._requested_names())
             _check_folder_name("output", self.plan.layout.root)
         self.reruns = Reruns(self.plan, self.flags)
         self._preflight = Preflight(self.reruns, log_message)
@@ -125,7 +129,12 @@ class Invocation:
 
     def load_full_plan(self) -> Plan:
         """Load the plan again with all built-in experiments, so that an error message can suggest any of them."""
-        return load_plan(self.project, changes=self._changes)
+        return self._load_plan(requested=None)
+
+    def _load_plan(self, requested: Sequence[str] | None) -> Plan:
+        profile = None if self.flags.is_local else self.flags.profile
+        on_gpu_cluster = profile is not None and any(gpus_by_rule(profile).values())
+        return load_plan(self.project, changes=self._changes, requested=requested, on_gpu_cluster=on_gpu_cluster)
 
     def request(self, paths: Sequence[Path]) -> list[str]:
         """Plan the jobs that bring these results up to date, and return the tokens to wait for.
@@ -136,6 +145,7 @@ class Invocation:
         match self.flags.action:
             case "run":
                 self._check_plan()
+                self._announce_distillations()
             case "touch":
                 self._keep_results()
             case "report":
@@ -143,6 +153,13 @@ class Invocation:
             case "delete-all" | "delete-temp":
                 result_options.delete_results(self.reruns, log_message)
         return [] if self.flags.acts_on_results else tokens
+
+    def _announce_distillations(self) -> None:
+        """Print the preset, the split and the estimated time of each ``distill_NAME`` that is about to be trained."""
+        for dataset in pending_distillations(self.reruns):
+            if dataset not in self._announced:
+                self._announced.add(dataset)
+                log_message(describe_distillation(self.reruns, dataset))
 
     @exit_on_user_error()
     def start(self) -> None:
@@ -159,6 +176,7 @@ class Invocation:
         self._register()
         self._freeze()
         self._record_choices(edits)
+        remember_presets(self.plan.configuration, self.plan.sources)
 
         minutes = self.plan.configuration.time_limit_minutes
         if minutes is not None:
