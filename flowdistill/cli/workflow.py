@@ -4,7 +4,7 @@ import argparse
 import logging
 import os
 import shlex
-from dataclasses import asdict, replace
+from dataclasses import asdict
 from pathlib import Path
 from typing import Annotated, Literal
 
@@ -161,8 +161,7 @@ def estimate(
 ) -> None:
     """Estimate the jobs, disk space and compute time of a target."""
     from flowdistill.workflow.terminal import find_profile
-    from pipeline_lib.artifacts.checksums import read_checked_json
-    from pipeline_lib.orchestration.estimate import GPU_RANGE, Limits, assumed_durations, workload
+    from pipeline_lib.orchestration.estimate import Limits, assumed_durations, measured_speeds, speed_range, workload
     from pipeline_lib.orchestration.load_config import find_project
     from pipeline_lib.utils.text import text_table
 
@@ -172,11 +171,9 @@ def estimate(
     target = plan.report_name(target)
     limits = Limits.of_profile(find_profile(find_project(), profile)) if profile else Limits.of_machine(cores, hardware)
 
-    speeds_file = plan.layout.speeds()
-    measured = read_checked_json(speeds_file) if speeds_file.exists() else {"rates": {}}
-    has_gpu = measured["rates"] or limits.num_gpus or (profile and any(limits.gpus.values()))
-    on_gpu = hardware.device == "cuda" or (hardware.device == "auto" and has_gpu)
-    bounds = [replace(speeds, **measured["rates"]) if on_gpu else None for speeds in GPU_RANGE]
+    measured = measured_speeds(plan)
+    bounds = speed_range(plan, limits)
+    on_gpu = bounds[0] is not None
 
     keys = ("gigabytes", "cpu_hours", "gpu_hours", "days")
     rows = []

@@ -23,7 +23,7 @@ output: null
 
 datasets:
   {DATASET}:
-    num_splits: 1          # 1 uses the listed split, or holds out a fifth of the videos. 3 runs 3-fold cross-validation.
+    num_splits: 1          # 1 uses the listed split, or holds out 20% of the videos. 3 runs 3-fold cross-validation.
     horizontal_flip: auto  # `auto` flips clips unless a class looks like the mirror image of another.
 
 distillations:

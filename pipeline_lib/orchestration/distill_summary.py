@@ -2,7 +2,8 @@
 
 from pipeline_lib.artifacts.manifest_summary import read_summary
 from pipeline_lib.config.distillations import PREFIX
-from pipeline_lib.manifest.findings import read_findings
+from pipeline_lib.config.experiments import IMPORTED
+from pipeline_lib.manifest.summarize import SPLIT, read_findings
 from pipeline_lib.orchestration.estimate import Limits, speed_range, workload
 from pipeline_lib.orchestration.reruns import Reruns
 
@@ -39,13 +40,13 @@ def describe_distillation(reruns: Reruns, dataset: str) -> str:
     videos = ", ".join(f"{count:,} {subset}" for subset, count in counts.items() if subset and count)
     num_splits = len(baseline.trained.splits)
     scope = f" in the first of {num_splits} splits" if num_splits > 1 else ""
-    origin = [
-        finding.found for finding in read_findings(plan.layout.manifest_folder(dataset)) if finding.check == "split"
-    ]
+    findings = read_findings(plan.layout.manifest_folder(dataset))
+    origin = [finding.found for finding in findings if finding.check == SPLIT]
+    init_from = baseline.start_in_words.removeprefix(IMPORTED)
 
     lines = [
         f"Preset: {name} ({preset.description}). Change it with distillations.{dataset}.preset.",
-        f"Model:  {baseline.trained.model.name} with `init_from: {baseline.trained.init_from.removeprefix('imported/')}`, "
+        f"Model:  {baseline.trained.model.name} with `init_from: {init_from}`, "
         f"{recipe.steps:,} steps of {recipe.global_batch_size} clips.",
         " ".join([f"Split:  {videos} videos of {len(summary.classes)} classes{scope}.", *origin]),
         f"Time:   {_time_left(reruns, PREFIX + dataset)}.",
@@ -59,7 +60,7 @@ def _time_left(reruns: Reruns, target: str) -> str:
     if flags.profile and not flags.is_local:
         limits = Limits.of_profile(flags.profile)
     else:
-        limits = Limits.of_machine(flags.cores, plan.configuration.hardware)
+        limits = Limits.of_machine(None, plan.configuration.hardware)
 
     rules = set(reruns.planned_jobs().values())
     experiments = _pending_experiments(reruns)

@@ -11,8 +11,9 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
 from functools import cache
 from pathlib import Path
-from typing import Self
+from typing import Any, Self
 
+from pipeline_lib.artifacts.checksums import read_checked_json
 from pipeline_lib.artifacts.manifest_summary import read_summary
 from pipeline_lib.config.data import missing_data
 from pipeline_lib.config.experiments import Experiment
@@ -466,3 +467,18 @@ class Limits:
             cores = min(self.cores, CORES_PER_GPU * gpus * gpu_jobs)
         # In GPU jobs the cores load data concurrently, so the slower of the two sets the time.
         return max(stage.cpu_hours / cores, stage.gpu_hours / (gpus * gpu_jobs)) / 24
+
+
+def measured_speeds(plan: Plan) -> dict[str, Any]:
+    """Return the ``gpu`` and the ``rates`` that ``flowdistill doctor`` has measured, or empty ``rates``."""
+    path = plan.layout.speeds()
+    return dict(read_checked_json(path)) if path.exists() else {"rates": {}}
+
+
+def speed_range(plan: Plan, limits: Limits) -> list[Speeds | None]:
+    """Return an optimistic and a pessimistic throughput for ``workload``. Both are None if the jobs run on CPUs."""
+    rates = measured_speeds(plan)["rates"]
+    device = plan.configuration.hardware.device
+    has_gpu = rates or limits.num_gpus or (limits.cores is None and any(limits.gpus.values()))
+    on_gpu = device == "cuda" or (device == "auto" and has_gpu)
+    return [replace(speeds, **rates) if on_gpu else None for speeds in GPU_RANGE]
