@@ -5,7 +5,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from ruamel.yaml import YAML
+from ruamel.yaml import YAML, CommentedMap, CommentedSeq
 
 from pipeline_lib.artifacts.atomic import write_bytes
 from pipeline_lib.config.distillations import PREFIX
@@ -23,6 +23,8 @@ output: null
 
 datasets:
   {DATASET}:
+    format: null
+    videos: []
     num_splits: 1          # 1 uses the listed split, or holds out 20% of the videos. 3 runs 3-fold cross-validation.
     horizontal_flip: auto  # `auto` flips clips unless a class looks like the mirror image of another.
 
@@ -62,7 +64,7 @@ def updated_config(folder: Path, source: Path, video_folder: Path | None, settin
     _set_output(document, folder.resolve())
     _set_source(document["datasets"][DATASET], source.resolve(), video_folder)
     for key, value in settings.items():
-        document["distillations"][DATASET][key] = _inline(yaml, value)
+        document["distillations"][DATASET][key] = _inline(value)
 
     text = io.StringIO()
     yaml.dump(document, text)
@@ -99,24 +101,24 @@ def _set_output(document: dict[str, Any], folder: Path) -> None:
         document["output"] = str(default)
 
 
-def _set_source(dataset: dict[str, Any], source: Path, video_folder: Path | None) -> None:
+def _set_source(dataset: CommentedMap, source: Path, video_folder: Path | None) -> None:
     """Point the dataset at the source. If it already lists it, keep the user's changes, such as a further folder."""
     annotations = dataset.get("annotations") or {}
     listed = (annotations.values() if source.is_file() else dataset.get("videos")) or ()
     if not any(Path(str(path)).expanduser().resolve() == source for path in listed):
         dataset.pop("annotations", None)
         dataset["format"] = "table" if source.is_file() else "folder"
-        dataset["videos"] = [str(source.parent if source.is_file() else source)]
+        dataset["videos"] = _inline([str(source.parent if source.is_file() else source)])
         if source.is_file():
-            dataset["annotations"] = {"all": str(source)}
+            dataset.insert(1, "annotations", _inline({"all": str(source)}))
     if video_folder is not None:
-        dataset["videos"] = [str(video_folder.resolve())]
+        dataset["videos"] = _inline([str(video_folder.resolve())])
 
 
-def _inline(yaml: YAML, value: Any) -> Any:
+def _inline(value: Any) -> Any:
     """Return a list or mapping that is written on one line, so that the comment behind it stays in place."""
     if not isinstance(value, list | dict):
         return value
-    node = yaml.seq(value) if isinstance(value, list) else yaml.map(value)
+    node = CommentedSeq(value) if isinstance(value, list) else CommentedMap(value)
     node.fa.set_flow_style()
     return node

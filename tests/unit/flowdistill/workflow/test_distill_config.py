@@ -1,0 +1,48 @@
+"""Test that ``flowdistill distill`` changes only what its options name in an existing configuration."""
+
+from pathlib import Path
+
+import pytest
+import yaml
+
+from flowdistill.workflow.distill_config import updated_config, write_config
+from pipeline_lib.utils.errors import UserError
+
+
+@pytest.fixture
+def table(tmp_path: Path) -> Path:
+    path = tmp_path / "my: data" / "labels.csv"
+    path.parent.mkdir()
+    path.touch()
+    return path
+
+
+def test_edits_and_comments_survive_a_second_call(table: Path, tmp_path: Path) -> None:
+    folder = tmp_path / "run"
+    path = write_config(folder, updated_config(folder, table, None, {"seeds": [0, 1]}))
+    edited = path.read_text().replace("overrides: {}", "overrides: {epochs: 5, schedule: {lr: 1e-3}}") + "# my note\n"
+    path.write_text(edited.replace("videos: [", "videos: [/more, "))
+    expected = yaml.safe_load(path.read_text())
+
+    text = updated_config(folder, table, None, {"distill_weight": [1.0, 10.0]})
+    expected["distillations"]["mine"]["distill_weight"] = [1.0, 10.0]
+    assert yaml.safe_load(text) == expected
+    assert text.count("#") == edited.count("#")
+
+
+def test_the_file_follows_moved_videos_and_a_moved_folder(table: Path, tmp_path: Path) -> None:
+    folder = tmp_path / "run"
+    write_config(folder, updated_config(folder, table, None, {}))
+    (folder / "output").mkdir()
+    moved = folder.rename(tmp_path / "moved")
+
+    config = yaml.safe_load(updated_config(moved, table.parent, None, {}))
+    dataset = config["datasets"]["mine"]
+    assert config["output"] == str(moved / "output")
+    assert (dataset["format"], dataset["videos"], dataset.get("annotations")) == ("folder", [str(table.parent)], None)
+
+
+def test_another_configuration_is_never_overwritten(table: Path, tmp_path: Path) -> None:
+    (tmp_path / "distill.yaml").write_text("datasets: {other: {format: folder}}\n")
+    with pytest.raises(UserError, match=r"distill\.yaml"):
+        updated_config(tmp_path, table, None, {})

@@ -1,0 +1,129 @@
+"""Test how a target ``distill_NAME`` is expanded into experiments."""
+
+from typing import Any
+
+import pytest
+from fake_gpus import pretend_gpus
+
+from pipeline_lib.config.training import merged
+from pipeline_lib.orchestration.distill_targets import remember_presets
+from pipeline_lib.orchestration.plan import Plan, load_plan
+from pipeline_lib.utils.errors import UserError
+
+TARGET = "distill_mine"
+
+
+@pytest.fixture
+def plan_with(repository, tmp_path):
+    """Return a function that plans ``distill_mine`` with settings for it, and further configuration."""
+
+    def plan(settings: dict[str, Any] | None = None, *dotted: str, on_gpu_cluster: bool = False, **config: Any) -> Plan:
+        changes = {"output": str(tmp_path), "datasets": {"mine": {"format": "folder", "videos": [str(tmp_path)]}}}
+        if settings is not None:
+            changes["distillations"] = {"mine": settings}
+        plan = load_plan(repository, [], merged(changes, config), dotted, [TARGET], on_gpu_cluster)
+        plan.datasets_behind(TARGET)
+        return plan
+
+    return plan
+
+
+def steps(plan: Plan, role: str, num_videos: int) -> int:
+    return plan.replicate(f"{TARGET}_{role}").recipe.in_steps(num_videos).num_steps
+
+
+def identities(plan: Plan) -> dict[str, Any]:
+    trained = [replicate for replicate in plan.replicates(*plan.experiments_of(TARGET)) if not replicate.members]
+    return {str(replicate): replicate.training.identity for replicate in trained}
+
+
+def test_a_dataset_needs_no_settings_to_get_the_papers_comparison(plan_with):
+    plan = plan_with(hardware={"device": "cpu"}, datasets={"mine": {"num_splits": 3}})
+    teacher, baseline, student, ensemble = map(plan.replicate, plan.experiments_of(TARGET))
+
+    assert (teacher.trained.modality, baseline.trained.modality, student.trained.modality) == ("flow", "rgb", "rgb")
+    assert student.teacher == teacher and baseline.teacher is None
+    assert (student.objective.endpoint, student.objective.distill_weight) == ("logits", 1.0)
+    assert set(ensemble.members) == {baseline, teacher}
+    assert [replicate.split for replicate in plan.replicates(student.experiment)] == [1, 2, 3]
+
+
+@pytest.mark.parametrize("preset", ["small", "gpu"])
+@pytest.mark.parametrize("overrides", [{}, {"epochs": 7}, {"steps": 1000}, {"epochs": 500, "min_steps": 0}])
+def test_the_students_get_as_many_steps_as_the_baseline(plan_with, preset, overrides):
+    plan = plan_with({"preset": preset, "two_phase": True, "overrides": overrides})
+    for num_videos in (20, 250, 9537):
+        baseline = steps(plan, "baseline", num_videos)
+        assert steps(plan, "d3d_distill_weight_1", num_videos) == baseline
+        assert steps(plan, "stem", num_videos) + steps(plan, "two_phase", num_videos) == pytest.approx(baseline, abs=1)
+
+
+def test_further_rows_and_seeds_change_none_of_the_existing_trainings(plan_with):
+    before = identities(plan_with({"preset": "small"}))
+    after = identities(plan_with({"preset": "small", "distill_weight": [10, 1], "seeds": [0, 1], "two_phase": True}))
+    assert len(after) == 10 and before.items() <= after.items()
+
+
+@pytest.mark.parametrize("preset", ["small", "gpu"])
+@pytest.mark.parametrize(
+    "model", ["motion_net_large", "torchvision/mc3_18", "s3dg_slim", "r2d_18", "torchvision/mvit_v2_s"]
+)
+def test_every_kind_of_model_gets_clips_that_suit_it_and_its_teacher(plan_with, preset, model):
+    plan = plan_with({"preset": preset, "model": {"name": model}, "two_phase": True})
+    for role in ("teacher", "baseline", "d3d_distill_weight_1"):
+        replicate = plan.replicate(f"{TARGET}_{role}")
+        assert replicate.trained.model.name == model
+        assert (
+            replicate.recipe.sampling.crop
+            <= plan.configuration.frame_formats[replicate.trained.frame_format].short_side
+        )
+
+
+def test_the_gpu_preset_starts_both_streams_from_kinetics(plan_with):
+    starts = {identity["init_from"] for identity in identities(plan_with({"preset": "gpu"})).values()}
+    assert starts == {"imported/torchvision/r2plus1d_18"}
+
+
+def test_the_automatic_preset_follows_the_gpu_until_a_run_has_started(plan_with, tmp_path, monkeypatch):
+    def preset(plan: Plan) -> str:
+        return plan.configuration.distillations["mine"].preset
+
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "")
+    assert preset(plan_with(on_gpu_cluster=True)) == "gpu"
+    without_gpu = plan_with()
+    assert preset(without_gpu) == "small"
+    pretend_gpus(tmp_path, monkeypatch, "0, GPU-a")
+    assert preset(plan_with()) == "gpu"
+
+    remember_presets(without_gpu.configuration, without_gpu.sources)
+    assert preset(plan_with()) == "small"
+    assert preset(plan_with({"preset": "gpu"})) == "gpu"
+
+
+def test_one_experiment_can_be_changed_like_any_other(plan_with):
+    plan = plan_with(
+        {"preset": "small"},
+        f"experiments.{TARGET}_d3d.objective.distance=kl",
+        experiments={f"{TARGET}_teacher": {"overrides": {"steps": 77}}},
+    )
+    assert steps(plan, "teacher", 250) == 77 != steps(plan, "baseline", 250)
+    assert plan.replicate(f"{TARGET}_d3d_distill_weight_1").objective.distance == "kl"
+
+
+@pytest.mark.parametrize(
+    ("setting", "message"),
+    [
+        ("distillations.mine.preset=smal", r"distillations\.mine\.preset.*`small`"),
+        ("distillations.mine.model.name=r3d18", r"distillations\.mine\.model\.name.*r3d_18"),
+        ("distillations.mine.seeds=[1, 1]", r"distillations\.mine\.seeds"),
+        ("distillations.mine.unlabeled=true", r"distillations\.mine\.unlabeled.*steps"),
+        ("distillations.mine.objective.class_weight=true", r"distillations\.mine\.objective\.class_weight"),
+        ("distillations.mine.overrides.epoch=3", r"distillations\.mine\.overrides\.epoch"),
+        ("distillations.ava.preset=gpu", r"distillations\.ava.*boxes"),
+        ("experiments.distill_mine_teachr.seeds=[1]", r"distill_mine_teacher"),
+        ("experiments.distill_mine_d3d.objective.distill_weight=3", r"distillations\.mine\.distill_weight"),
+    ],
+)
+def test_a_mistaken_setting_is_refused_under_its_own_key(plan_with, setting, message):
+    with pytest.raises(UserError, match=message):
+        plan_with(None, setting)
