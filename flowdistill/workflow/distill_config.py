@@ -104,7 +104,8 @@ def _set_output(document: dict[str, Any], folder: Path) -> None:
 def _set_source(dataset: CommentedMap, source: Path, video_folder: Path | None) -> None:
     """Point the dataset at the source. If it already lists it, keep the user's changes, such as a further folder."""
     annotations = dataset.get("annotations") or {}
-    listed = (annotations.values() if source.is_file() else dataset.get("videos")) or ()
+    is_table = dataset.get("format") == "table"
+    listed = (annotations.values() if is_table else dataset.get("videos")) or ()
     if not any(Path(str(path)).expanduser().resolve() == source for path in listed):
         dataset.pop("annotations", None)
         dataset["format"] = "table" if source.is_file() else "folder"
