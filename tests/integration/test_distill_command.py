@@ -34,6 +34,7 @@ def folder(media: Path, tmp_path: Path) -> Path:
 
 
 def distill(folder: Path, *words: str, python: str | None = None, **variables: str) -> str:
+    variables.setdefault("PYTHONPATH", str(Path(__file__).parents[2]))
     command = [python or forkserver.python(), "-m", "flowdistill", "distill", *words, "--cores", "2"]
     done = subprocess.run(command, cwd=folder, env=os.environ | variables, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout[-4000:] + done.stderr[-4000:]
