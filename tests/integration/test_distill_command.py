@@ -38,7 +38,7 @@ def distill(folder: Path, *words: str, python: str | None = None, **variables: s
     command = [python or forkserver.python(), "-m", "flowdistill", "distill", *words, "--cores", "2"]
     done = subprocess.run(command, cwd=folder, env=os.environ | variables, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout[-4000:] + done.stderr[-4000:]
-    return done.stdout
+    return done.stderr + done.stdout
 
 
 def weights_files(folder: Path) -> dict[str, int]:
