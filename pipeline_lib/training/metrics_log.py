@@ -146,7 +146,7 @@ class MetricsLog:
         self.content = bytearray()
         self._writer: Any = None
         self._progress: Progress | None = None
-        self._notes = dict.fromkeys(("loss", "validation", "speed"), "")
+        self._notes = dict.fromkeys(("loss", "teacher", "validation", "speed"), "")
 
     @contextmanager
     def open(self, step: int) -> Iterator[None]:

@@ -71,9 +71,12 @@ def test_commands_that_read_a_configuration_accept_settings(
     repository: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     words = ["list", "experiments", "d3d_demo", "--json", "--project", str(repository)]
-    assert main([*words, "--set", "experiments.d3d_demo.seeds=[0, 7]", "--set", "experiments.d3d_demo.recipe=d3d"]) == 0
+    assert (
+        main([*words, "--set", "experiments.d3d_demo.seeds=[0, 7]", "--set", "experiments.d3d_demo.recipe=demo_flow"])
+        == 0
+    )
     (entry,) = json.loads(capsys.readouterr().out)
-    assert (entry["seeds"], entry["recipe"]) == ([0, 7], "d3d")
+    assert (entry["seeds"], entry["recipe"]) == ([0, 7], "demo_flow")
     commands: list[tuple[Any, ...]] = [
         ("list", "tables"),
         ("estimate",),
