@@ -74,6 +74,9 @@ def run(
     if status == 0 and target in plan.report_names and flags.runs_jobs and not flags.is_partial:
         from pipeline_lib.report.terminal import results_summary
 
+        if plan.sources.chosen_presets:
+            # The workflow may have chosen another preset for a cluster, and has stored it in the output folder.
+            plan = load_plan(project, files, changes, requested=[target])
         print(f"\n{results_summary(plan.report(target), plan.layout)}")
     return status
 
