@@ -144,7 +144,9 @@ def request(paths):
 
     @exit_on_user_error()
     def tokens(wildcards):
-        return INVOCATION.request(paths(wildcards))
+        requested = INVOCATION.request(paths(wildcards))
+        # With an option such as --touch, no job may run. Snakemake would run a rule that has no input at all.
+        return [SCRATCH] if FLAGS.acts_on_results else requested
 
     def reported_files(wildcards):
         if FLAGS.action != "report":
@@ -219,7 +221,7 @@ def file_inputs(wildcards):
     if not pending:
         # These tokens are deliberately not `ancient`. A restored file keeps its old modification time but gets a new
         # token, so Snakemake runs the rule `file` to update that time, followed by the user's rules that read the file.
-        return RERUNS.request(paths)
+        return INVOCATION.request(paths)
     # Snakemake remakes an existing output only if an input is newer, and never while a checkpoint is pending.
     return [SCRATCH, SCRATCH / wildcards.file]
 

@@ -50,7 +50,7 @@ if str(rules.file.output[0]) != str(LAYOUT.root / "{file}"):
 rule download:
     """Download the videos that are listed under `downloads` in the configuration."""
     input:
-        exit_on_user_error()(lambda wildcards: RERUNS.request_downloads()),
+        exit_on_user_error()(lambda wildcards: INVOCATION.request_downloads()),
 
 
 rule evaluate:

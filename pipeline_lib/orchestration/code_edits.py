@@ -16,7 +16,7 @@ from pipeline_lib.artifacts.job_status import read_job_status
 from pipeline_lib.artifacts.stage import read_sidecar
 from pipeline_lib.orchestration.reruns import Reruns, describe_changes
 from pipeline_lib.orchestration.status import stage_name
-from pipeline_lib.utils.errors import UserError, first_few
+from pipeline_lib.utils.errors import UserError, counted, first_few
 from pipeline_lib.utils.safe_load import parse_json
 
 MAX_UNCONFIRMED_HOURS = 1.0
@@ -67,7 +67,7 @@ class CodeEdits:
         )
         if self.dependent_hours:
             later = _format_hours(sum(self.dependent_hours.values()))
-            text += f"\nIf these results change, the jobs that depend on them are repeated too, which took {later}."
+            text += f"\nAnother {later} of work depends on these results, and is repeated if they change."
         return text
 
     def record(self, reruns: Reruns, action: Literal["keep", "recompute"]) -> None:
@@ -77,7 +77,9 @@ class CodeEdits:
 
 
 def _format_hours(hours: float) -> str:
-    return f"{hours:,.1f} hours" if hours >= 1 else f"{60 * hours:.1f} minutes"
+    if hours >= 1:
+        return f"{hours:,.1f} hours"
+    return counted(round(60 * hours), "minute") if 60 * hours >= 1 else counted(round(3600 * hours), "second")
 
 
 def find_code_edits(reruns: Reruns, include_confirmed: bool = False) -> CodeEdits:

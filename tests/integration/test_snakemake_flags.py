@@ -5,11 +5,11 @@ import re
 import shlex
 import shutil
 import subprocess
+import sys
 import zipfile
 from itertools import pairwise
 from pathlib import Path
 
-import forkserver
 import numpy as np
 import pytest
 from safetensors.numpy import load_file
@@ -184,7 +184,8 @@ def suggested_commands(text: str) -> list[str]:
 
 
 def paste(project: Project, command: str) -> str:
-    words = [forkserver.python(), "-m", *shlex.split(command)]
+    """Run a suggested command without the fork server, whose libraries do not shut down as a user's do."""
+    words = [sys.executable, "-m", *shlex.split(command)]
     done = subprocess.run(words, cwd=project.folder, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
     assert done.returncode == 0, done.stdout
     return done.stdout
@@ -201,7 +202,7 @@ def test_an_expensive_code_edit_stops_the_run_and_both_suggested_commands_work(p
     assert outcome.status != 0 and not outcome.jobs and re.search(r"training\.trainer.* 50\.0 hours", outcome.text)
     _, keep = suggested_commands(outcome.text)
     assert outcome.text.rstrip().endswith(keep)
-    paste(project, keep)
+    assert "still have to run" not in paste(project, keep)
     assert not project.plan("demo").jobs
     assert "chose to keep" in command(project, "provenance", STUDENT_METRICS)
 

@@ -126,6 +126,11 @@ class Flags:
         return self.action == "run" and not self.is_dry_run
 
     @property
+    def lists_files(self) -> bool:
+        """Whether Snakemake prints a line for each output file."""
+        return self.action in ("summary", "detailed-summary", "list-changes")
+
+    @property
     def acts_on_results(self) -> bool:
         """Whether the action concerns the existing results, which Snakemake cannot see, instead of their jobs."""
         return self.action not in ("run", "graph", "other")

@@ -19,7 +19,6 @@ from pipeline_lib.artifacts.progress import log_to_stderr
 from pipeline_lib.orchestration.checks.config_references import RULES
 from pipeline_lib.orchestration.checks.preflight import Preflight
 from pipeline_lib.orchestration.code_edits import CodeEdits, find_code_edits
-from pipeline_lib.orchestration.distill_summary import describe_distillation, pending_distillations
 from pipeline_lib.orchestration.distill_targets import remember_presets
 from pipeline_lib.orchestration.plan import Plan, load_plan
 from pipeline_lib.orchestration.reruns import Reruns
@@ -89,7 +88,8 @@ class Invocation:
         self._registration = ExitStack()
         self._scratch = tempfile.TemporaryDirectory()
         self.scratch = Path(self._scratch.name)
-        self._results: dict[str, str] = {}
+        self._outcome = ""
+        self._num_requested = 0
         self._kept = CodeEdits()
         self._snakemake_output = io.StringIO()
 
@@ -110,7 +110,7 @@ class Invocation:
         self._use_library(library if library.is_dir() else PACKAGE)
 
         # Snakemake's own list of files may include those of the user's rules, so it is merged with the results.
-        if self.flags.action in ("summary", "detailed-summary", "list-changes"):
+        if self.flags.lists_files:
             self._registration.enter_context(redirect_stdout(self._snakemake_output))
         atexit.register(self._exit)
 
@@ -139,34 +139,26 @@ class Invocation:
     def request(self, paths: Sequence[Path]) -> list[str]:
         """Plan the jobs that bring these results up to date, and return the tokens to wait for.
 
-        With an option such as ``--touch``, apply it to the results instead. No tokens are returned then.
+        An option such as ``--touch`` is applied to the results here.
         """
         tokens = self.reruns.request(paths)
-        match self.flags.action:
-            case "run":
-                self._check_plan()
-                self._announce_distillations()
-            case "touch":
-                self._keep_results()
-            case "report":
-                result_options.check_up_to_date(self.reruns)
-            case "delete-all" | "delete-temp":
-                result_options.delete_results(self.reruns, log_message)
-        return [] if self.flags.acts_on_results else tokens
+        if self.flags.action == "run":
+            self._check_plan()
+        self._apply_action()
+        return tokens
 
-    def _announce_distillations(self) -> None:
-        """Print the preset, the split and the estimated time of each ``distill_NAME`` that is about to be trained."""
-        for dataset in pending_distillations(self.reruns):
-            if dataset not in self._announced:
-                self._announced.add(dataset)
-                log_message(describe_distillation(self.reruns, dataset))
+    def request_downloads(self) -> list[str]:
+        """Return the tokens that run every download."""
+        tokens = self.reruns.request_downloads()
+        self._apply_action()
+        return tokens
 
     @exit_on_user_error()
     def start(self) -> None:
         """Stop if a job is bound to fail or to waste finished work. Otherwise, prepare for the first job."""
         if self.flags.action == "touch":
             return
-        self._results.clear()
+        self._outcome = ""
         supervise_jobs()
         self._preflight.check()
         edits = find_code_edits(self.reruns)
@@ -196,7 +188,7 @@ class Invocation:
                 f"{len(outdated)} results are not up to date yet, such as {outdated[0]}. Run the target again, without "
                 "--omit-from or --until, to update them."
             )
-        self._collect_results()
+        self._outcome = self._results()
 
     def fail(self, snakemake_logs: Iterable[str]) -> None:
         """Clean up after a job has failed or was interrupted, and tell the user how to continue."""
@@ -217,36 +209,67 @@ class Invocation:
             )
 
     def _exit(self) -> None:
-        """Clean up whatever an error has left behind, and print the outcome after Snakemake's last message."""
+        """Clean up whatever an error has left behind, and print the outcome after Snakemake's last message.
+
+        The outcome has been formatted in advance, because libraries such as h5py have already shut down by now.
+        """
         self._clean_up()
         self._scratch.cleanup()
         if _HAS_FAILED.is_set():
             return
+
+        if self.flags.lists_files:
+            lines = result_options.other_files(self.plan.layout, self._snakemake_output.getvalue(), self.scratch)
+            text = "\n".join([*lines, *self._outcome.splitlines()])
+        else:
+            text = self._outcome and f"\n{self._outcome}"
         # The reader of a pipe, such as `head`, may have had enough.
         with suppress(BrokenPipeError):
-            outcome = self._outcome()
-            if outcome:
-                print(outcome, flush=True)
+            if text:
+                print(text, flush=True)
 
-    def _outcome(self) -> str:
-        """Format what the user has asked for. It is empty if there is nothing to add to Snakemake's own output."""
-        paragraphs = list(self._results.values())
+    def _apply_action(self) -> None:
+        """Do what the command line asks for with the results that are requested so far, and format the outcome."""
+        reruns = self.reruns
+        # Snakemake calls an input function several times.
+        num_requested = len(reruns.requested) + len(reruns.downloads)
+        if num_requested == self._num_requested:
+            return
+        self._num_requested = num_requested
+
         match self.flags.action:
-            case "summary" | "detailed-summary" | "list-changes":
-                return result_options.list_files(self.reruns, self._snakemake_output.getvalue(), self.scratch)
-            case "touch":
-                paragraphs = [result_options.touch_summary(self.reruns, self._kept)]
             case "run" if self.flags.is_dry_run:
-                edits = find_code_edits(self.reruns)
-                question = f"warning: {self._question(edits)}" if self._needs_confirmation(edits) else ""
-                checkpoints = filter(None, map(self.reruns.checkpoint_warning, self.reruns.planned_jobs()))
-                paragraphs = [result_options.dry_run_table(self.reruns), "\n".join(checkpoints), question]
-        return "\n".join(f"\n{paragraph}" for paragraph in paragraphs if paragraph)
+                self._outcome = self._dry_run_summary()
+            case "run":
+                # If a job runs, `finish` formats the results instead.
+                self._outcome = "" if reruns.planned_jobs() else self._results()
+            case "touch":
+                edits = find_code_edits(reruns, include_confirmed=True)
+                if not self.flags.is_dry_run:
+                    edits.record(reruns, "keep")
+                self._kept |= edits
+                self._outcome = result_options.touch_summary(reruns, self._kept)
+            case "summary" | "detailed-summary":
+                self._outcome = "\n".join(map("\t".join, result_options.summary_rows(reruns)))
+            case "list-changes":
+                self._outcome = "\n".join(map(str, result_options.changed_results(reruns)))
+            case "report":
+                result_options.check_up_to_date(reruns)
+            case "delete-all" | "delete-temp":
+                result_options.delete_results(reruns, log_message)
+
+    def _dry_run_summary(self) -> str:
+        """Format what would run and why, and what finished work that would cost."""
+        checkpoint_warnings = filter(None, map(self.reruns.checkpoint_warning, self.reruns.planned_jobs()))
+        paragraphs = [result_options.dry_run_table(self.reruns), "\n".join(checkpoint_warnings)]
+        edits = find_code_edits(self.reruns)
+        if self._needs_confirmation(edits):
+            paragraphs.append(f"warning: {self._question(edits)}")
+        return "\n\n".join(filter(None, paragraphs))
 
     def _check_plan(self) -> None:
         """Say why the planned jobs run, and warn about their problems."""
-        planned = self.reruns.planned_jobs()
-        publish_plan(planned)
+        publish_plan(self.reruns.planned_jobs())
         # A dry run ends with the reasons instead.
         reasons = "" if self.flags.is_dry_run else self.reruns.explain()
         if reasons:
@@ -257,23 +280,24 @@ class Invocation:
         # Unless this is a dry run, `start` makes the first check. It is repeated here after each manifest.
         if self.flags.is_dry_run or self._preflight.has_run:
             self._preflight.check()
-        elif not planned:
-            self._collect_results()
 
-    def _collect_results(self) -> None:
-        """Format the results of the finished targets now, because libraries cannot be imported safely at exit."""
+    def _results(self) -> str:
+        """Format the results of the requested targets that are up to date."""
+        reports = [name for name in self.reruns.requested if name.startswith("report/")]
         # `flowdistill run` prints the results itself, and a caller of Snakemake's Python API does not expect them.
-        if WATCHER in os.environ or not self.flags.words:
-            return
-        for name in self.reruns.requested:
-            if not name.startswith("report/") or name in self._results or self.reruns.pending([name]):
-                continue
-            from pipeline_lib.report.terminal import results_summary
+        if not reports or WATCHER in os.environ or not self.flags.words:
+            return ""
+        from pipeline_lib.report.terminal import results_summary
 
+        paragraphs = []
+        for name in reports:
+            if self.reruns.pending([name]):
+                continue
             try:
-                self._results[name] = results_summary(self.plan.report(Path(name).stem), self.plan.layout)
+                paragraphs.append(results_summary(self.plan.report(Path(name).stem), self.plan.layout))
             except UserError as error:
-                self._results[name] = f"warning: The results of {self.plan.layout.root / name} cannot be shown. {error}"
+                paragraphs.append(f"warning: The results of {self.plan.layout.root / name} cannot be shown. {error}")
+        return "\n\n".join(paragraphs)
 
     def _needs_confirmation(self, edits: CodeEdits) -> bool:
         return edits.is_expensive and self.plan.configuration.after_code_edit == "ask"
@@ -291,12 +315,6 @@ class Invocation:
             "If it cannot, keep them:\n"
             f"  {command_with(command, '--touch')}"
         )
-
-    def _keep_results(self) -> None:
-        edits = find_code_edits(self.reruns, include_confirmed=True)
-        if not self.flags.is_dry_run:
-            edits.record(self.reruns, "keep")
-        self._kept |= edits
 
     def _record_choices(self, edits: CodeEdits) -> None:
         """Remember that the user wants these results recomputed, so that resuming this run needs no second answer."""

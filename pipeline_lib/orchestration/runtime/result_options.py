@@ -59,7 +59,7 @@ def _why(reruns: Reruns, name: str) -> str:
         return "deleted, and needed again"
     if not decision.state.description:
         return "not computed yet"
-    return "checked again, and recomputed only if its inputs change"
+    return "its inputs may change"
 
 
 def touch_summary(reruns: Reruns, kept: CodeEdits) -> str:
@@ -73,31 +73,24 @@ def touch_summary(reruns: Reruns, kept: CodeEdits) -> str:
     return f"{text}\n\n--touch accepts only code edits, so these jobs still have to run:\n{table}" if table else text
 
 
-def list_files(reruns: Reruns, snakemake_output: str, scratch: Path) -> str:
-    """Return the output of ``--summary``, ``--detailed-summary`` or ``--list-changes``.
+def other_files(layout: Layout, snakemake_output: str, scratch: Path) -> list[str]:
+    """Select the header and the lines about the user's own rules from Snakemake's ``--summary`` or ``--list-changes``.
 
     Args:
-        reruns: The requested artifacts and Snakemake's options.
-        snakemake_output: What Snakemake has printed for the option. Its header and its lines about the files of the
-            user's own rules are kept.
-        scratch: The folder with the outputs of helper rules.
+        layout: The output root, whose tokens and results are left out.
+        snakemake_output: What Snakemake has printed for the option.
+        scratch: The folder with the outputs of helper rules, which are left out too.
     """
     lines = []
     for line in snakemake_output.splitlines():
         path = Path(line.partition("\t")[0])
-        key = reruns.layout.key(path) or ""
+        key = layout.key(path) or ""
         if not (Layout.owns(key) or key.startswith(".jobs/") or path.is_relative_to(scratch)):
             lines.append(line)
-
-    if reruns.flags.action == "list-changes":
-        lines += map(str, _changed_results(reruns, reruns.flags.listed_changes))
-    # Without a header, Snakemake has failed.
-    elif lines:
-        lines += map("\t".join, _summary_rows(reruns, reruns.flags.action == "detailed-summary"))
-    return "\n".join(lines)
+    return lines
 
 
-def _summary_rows(reruns: Reruns, is_detailed: bool) -> Iterator[list[str]]:
+def summary_rows(reruns: Reruns) -> Iterator[list[str]]:
     """Yield a row for each requested result, with the columns of ``--summary`` or ``--detailed-summary``."""
     layout = reruns.layout
     paths = [layout.root / name for name in (*reruns.downloads, *reruns.requested)]
@@ -107,7 +100,7 @@ def _summary_rows(reruns: Reruns, is_detailed: bool) -> Iterator[list[str]]:
             status = read_job_status(layout, job.name)
             date = time.ctime(path.stat().st_mtime) if path.exists() else "-"
             row = [str(path), date, stage.rule, status.log if status and status.log else "-"]
-            if is_detailed:
+            if reruns.flags.action == "detailed-summary":
                 script = layout.debug_script(job.name)
                 row += [",".join(_input_files(reruns, job.name)) or "-", f"bash {script}" if script.is_file() else "-"]
             yield [*row, _status_cell(job, path), "no update" if job.state == "done" else "update pending"]
@@ -131,8 +124,9 @@ def _input_files(reruns: Reruns, name: str) -> list[str]:
     return list(dict.fromkeys([*(str(reruns.layout.root / source.name) for source in job.inputs), *job.files.values()]))
 
 
-def _changed_results(reruns: Reruns, part: str) -> Iterator[Path]:
+def changed_results(reruns: Reruns) -> Iterator[Path]:
     """Yield the existing results whose ``code``, ``params`` or ``input`` has changed, as ``--list-changes`` does."""
+    part = reruns.flags.listed_changes
     for name in reruns.in_order(reruns.closure(reruns.requested)):
         decision = reruns.decide(name)
         path = reruns.layout.root / name

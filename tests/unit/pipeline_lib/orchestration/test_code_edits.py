@@ -15,6 +15,7 @@ from flowdistill.__main__ import main
 from flowdistill.workflow.verify import chain_of
 from pipeline_lib.artifacts import fingerprint
 from pipeline_lib.artifacts.checksums import write_checked_json
+from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.artifacts.ledger import sidecar_path
 from pipeline_lib.artifacts.provenance import read_record
 from pipeline_lib.artifacts.stage import read_sidecar
@@ -22,7 +23,13 @@ from pipeline_lib.orchestration.code_edits import CodeEdits, find_code_edits
 from pipeline_lib.orchestration.plan import load_plan
 from pipeline_lib.orchestration.reruns import Reruns
 from pipeline_lib.orchestration.runtime.flags import Flags
-from pipeline_lib.orchestration.runtime.result_options import delete_results, dry_run_table, list_files
+from pipeline_lib.orchestration.runtime.result_options import (
+    changed_results,
+    delete_results,
+    dry_run_table,
+    other_files,
+    summary_rows,
+)
 
 FRAMES = "frames/tiny/small/000.h5"
 FLOW = "motion/tiny/small/change/000.h5"
@@ -138,18 +145,13 @@ def test_kept_results_are_up_to_date_and_their_provenance_says_why(reset: Callab
 
 def test_the_options_that_list_and_delete_files_see_the_real_results(reset: Callable[[], Workspace]) -> None:
     workspace = reset()
-    scratch = workspace.root.with_name("scratch")
 
     def changed(part: str) -> list[str]:
-        return list_files(workspace.reruns(action="list-changes", listed_changes=part), "", scratch).splitlines()
+        return list(map(str, changed_results(workspace.reruns(listed_changes=part))))
 
     def summary() -> dict[str, list[str]]:
-        printed = f"output_file\n{workspace.root / FLOW}\t-\tfile\n{scratch / FLOW}\t-\tupdate_file\nmine.csv\t-\tmine"
-        rows = [
-            line.split("\t") for line in list_files(workspace.reruns(action="summary"), printed, scratch).splitlines()
-        ]
-        assert [row[0] for row in rows[:2]] == ["output_file", "mine.csv"] and len(rows) == 6
-        return {str(Path(row[0]).relative_to(workspace.root)): [row[4].partition(":")[0], row[5]] for row in rows[2:]}
+        rows = summary_rows(workspace.reruns(action="summary"))
+        return {str(Path(row[0]).relative_to(workspace.root)): [row[4].partition(":")[0], row[5]] for row in rows}
 
     assert list(summary().values()) == [["ok", "no update"]] * 4 and not dry_run_table(workspace.reruns())
     workspace.jpeg_quality = 80
@@ -165,6 +167,12 @@ def test_the_options_that_list_and_delete_files_see_the_real_results(reset: Call
     assert [status for status, _ in summary().values()] == ["ok", "ok", "missing", "missing"]
     delete_results(workspace.reruns(action="delete-all"), print)
     assert list(summary().values()) == [["missing", "update pending"]] * 4
+
+
+def test_only_the_rows_of_other_rules_are_taken_from_snakemake() -> None:
+    kept = ["output_file\tdate", "mine.csv\t-", "out/analysis/mine.csv\t-"]
+    dropped = [f"out/{FLOW}\t-", f"out/.jobs/{FLOW}/run-1\t-", f"scratch/{FLOW}\t-"]
+    assert other_files(Layout(Path("out")), "\n".join(kept + dropped), Path("scratch")) == kept
 
 
 STEPS = st.sampled_from(["keep", "run", "reconfigure", "edit 0", "edit 1", "edit 2"])
