@@ -3,7 +3,7 @@
 import re
 import subprocess
 import sys
-from typing import Any
+from typing import IO, Any
 
 import yaml
 from small_project import Outcome, Project, Run
@@ -40,13 +40,15 @@ def site_profile(project: Project, retries: int = 3, source: str = "slurm", **tr
     (folder / "config.yaml").write_text(yaml.safe_dump(profile), encoding="utf-8")
 
 
-def start(project: Project, *targets: str, options: tuple[str, ...] = ()) -> Run:
+def start(
+    project: Project, *targets: str, options: tuple[str, ...] = (), output: IO[str] | int = subprocess.PIPE
+) -> Run:
     """Start Snakemake on the login node."""
     command = [sys.executable, "-m", "snakemake", "--profile", "profiles/site", "--configfile", "small.yaml"]
     return Run(
         [*command, *options, "--", *targets],
         cwd=project.folder,
-        stdout=subprocess.PIPE,
+        stdout=output,
         stderr=subprocess.STDOUT,
         text=True,
     )

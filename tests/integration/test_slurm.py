@@ -3,6 +3,7 @@
 import os
 import re
 import shutil
+import signal
 import subprocess
 import sys
 import tempfile
@@ -24,6 +25,7 @@ from small_fit import write_video
 from small_project import Project, Run, wait_for
 
 from flowdistill.workflow.doctor import Doctor
+from pipeline_lib.artifacts.job_status import read_job_status
 from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.orchestration.plan import load_plan
 from pipeline_lib.orchestration.runtime.invocations import active_invocations
@@ -261,6 +263,53 @@ def test_predict_runs_its_shards_as_jobs_and_survives_a_canceled_one(sources: Pr
     outcome = slurm.finish(run)
     assert outcome.status == 1 and f"{len(expected)} done, 1 failed" in outcome.text, outcome.text
     check_rows(pd.read_parquet(project.folder / "out.parquet"), expected)
+
+
+def test_demo_d3d_shows_its_progress_summary_and_results_and_survives_an_edit(sources: Project, tmp_path: Path) -> None:
+    project = sources.copy(tmp_path / "project")
+    for _ in range(2):
+        project.edit("small.yaml", "num_shards: 2", "num_shards: 1")
+    project.edit("small.yaml", "  teacher_demo: {", f"  teacher_demo: {{overrides: {{steps: {LONG}}}, ")
+    slurm.site_profile(project, launcher="python")
+    teacher, student = (f"output/experiments/{name}_demo/1-0/weights.safetensors" for name in ("teacher", "d3d"))
+
+    def summary() -> dict[str, str]:
+        lines = slurm.succeed(project, "demo_d3d", options=("--summary",)).text.splitlines()
+        rows = [line.split("\t") for line in lines if line.startswith("output/")]
+        return {row[0]: row[4].partition(":")[0] for row in rows}
+
+    def teacher_has_started() -> bool:
+        time.sleep(0.5)
+        status = read_job_status(Layout(project.output), teacher.removeprefix("output/"))
+        return status is not None and status.count > 0
+
+    before = summary()
+    assert teacher in before and set(before.values()) == {"missing"}
+
+    log = tmp_path / "run.log"
+    with log.open("w") as output, slurm.start(project, "demo_d3d", output=output) as run:
+        wait_for(lambda: teacher_has_started() or run.poll() is not None, 1500)
+        # Pause the training, so that it is still running when the summary and the next progress report are printed.
+        job = read_job_status(Layout(project.output), teacher.removeprefix("output/"))
+        os.kill(job.pid, signal.SIGSTOP)
+        try:
+            during = summary()
+            wait_for(lambda: time.sleep(0.5) or re.search(rf"running .*teacher_demo.*/{LONG} steps", log.read_text()))
+        finally:
+            os.kill(job.pid, signal.SIGCONT)
+        assert run.wait(2400) == 0, log.read_text()[-6000:]
+    assert (during["output/manifests/synthetic/summary.json"], during[teacher]) == ("ok", "running")
+    assert during[student] == "queued"
+    results = log.read_text().partition("Complete log")[2]
+    assert "d3d_demo_transfer" in results and results.rstrip().endswith("output/report/demo_d3d.html")
+    assert summary() == dict.fromkeys(before, "ok")
+
+    project.edit("pipeline_lib/training/trainer.py", "\nclass ", "\nUNUSED = 1\n\n\nclass ")
+    assert summary()[teacher] == "stale"
+    for options in (("--touch",), ()):
+        outcome = slurm.succeed(project, "demo_d3d", options=options)
+        assert not outcome.jobs and not slurm.job_ids(outcome.text)
+    assert outcome.text.rstrip().endswith("output/report/demo_d3d.html")
 
 
 def test_a_retry_resumes_whatever_happens_to_the_clone(sources: Project, tmp_path: Path) -> None:
