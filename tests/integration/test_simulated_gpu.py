@@ -22,7 +22,7 @@ from simulated_gpu import HERE, counters, environment, on_gpus, server
 from small_fit import write_video
 from tiny_backbones import FAMILIES, tiny_backbone
 
-from flowdistill import load_model
+from flowdistill import compute_flow, load_model
 from flowdistill.__main__ import main
 from flowdistill.api.runs import open_run
 from pipeline_lib.config.data import Motion
@@ -629,3 +629,14 @@ def test_fit_and_predict_run_on_two_gpus(flowdistill, media, tmp_path):
         flowdistill("predict", "run", "videos/grooming", "--device", device, "-o", f"{device}.csv")
         tables.append(pd.read_csv(tmp_path / f"{device}.csv").sort_values(["video", "label"]))
     np.testing.assert_allclose(tables[0]["probability"], tables[1]["probability"], atol=0.01)
+
+
+def flow_of_frames_on_the_gpu() -> tuple[str, bool]:
+    frames = torch.rand(2, 24, 32)
+    flow = compute_flow(frames.cuda(), "dis")
+    return flow.device.type, torch.equal(flow.cpu(), compute_flow(frames, "dis"))
+
+
+@pytest.mark.slow
+def test_compute_flow_returns_its_result_on_the_device_of_the_frames():
+    assert on_gpus(flow_of_frames_on_the_gpu) == [("cuda", True)]
