@@ -35,7 +35,7 @@ help: ## this list
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 16
 
 .PHONY: install
-install: $(STAMP) ## make .venv with the pinned dependencies, all extras and the development tools
+install: $(STAMP) ## make .venv with the pinned dependencies, yt-dlp and the development tools
 
 # conda-forge's PyTorch with OpenBLAS is 700 MB smaller than that with MKL. It has its own versions of torch and
 # torchvision; everything else is pinned as in .venv. C++ headers and unused bytecode would add 190 MB.
@@ -105,6 +105,7 @@ test: ## lint and the fast tests, as CI runs them; at most 12 minutes on 2 cores
 
 .PHONY: test-all
 test-all: lint ## lint and all tests but the soak tests; for the SLURM tests, run tests/slurm/start.sh first
+	@$(PIP) --constraint constraints.txt --editable '.[mlflow,wandb]'
 	@sinfo > /dev/null 2>&1 || echo "The SLURM tests will be skipped. To run them, start SLURM as root: tests/slurm/start.sh" >&2
 	@$(PYTEST) -m "not soak"
 

@@ -10,6 +10,7 @@ hardware:
 
 select: [demo]          # The targets `evaluate` and `report` cover these experiments and targets.
 debug_scale: 1.0        # For a quick test, 0.01 trains with 1% of the steps and 1% of the batch size.
+tracker: null           # Set to wandb or mlflow to log there in addition to TensorBoard (docs/training.md).
 plugins: []             # Python files that define your own models, losses or dataset formats (docs/plugins.md).
 
 # Fill in only the datasets that you use. Under `annotations`, give the paths of the official annotation files. Under

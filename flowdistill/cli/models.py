@@ -38,7 +38,8 @@ def train(
     logger.info(f"{replicate} → {output}")
     reads = [layout.summary(replicate.dataset), *replicate.training_shards, *replicate.source_weights]
     with registered_command(layout, reads, output / WEIGHTS):
-        return stage.run(replicate.training, layout.root, output, options.num_workers, overfit)
+        tracker = options.plan.configuration.tracker
+        return stage.run(replicate.training, layout.root, output, options.num_workers, overfit, tracker=tracker)
 
 
 def evaluate(options: common.ReplicateOptions, protocol: common.Protocol = None) -> None:
@@ -50,7 +51,8 @@ def evaluate(options: common.ReplicateOptions, protocol: common.Protocol = None)
     spec = replicate.evaluation(options.protocol(protocol))
     output = options.output or options.layout.evaluation(*spec.path_parts)
     with registered_command(options.layout, [replicate.weights, *replicate.evaluation_shards], output / SCORES):
-        print(stage.describe(stage.run(spec, options.layout.root, output, options.num_workers)))
+        metrics = stage.run(spec, options.layout.root, output, options.num_workers, options.plan.configuration.tracker)
+    print(stage.describe(metrics))
 
 
 def export(

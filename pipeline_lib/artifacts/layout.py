@@ -19,6 +19,7 @@ PREDICTIONS = "predictions.csv"
 FEATURES = "features.parquet"
 SUMMARY = "summary.json"
 MANIFEST = "manifest.parquet"
+TENSORBOARD = "tensorboard"
 SHARD_LISTS = "shards"
 SPLIT = "split.json"
 KEYFRAMES = "keyframes.parquet"
@@ -26,7 +27,7 @@ BOXES = "boxes.parquet"
 SYNTHETIC = "synthetic.json"
 
 COMPANIONS = {
-    WEIGHTS: (TRAINING_LOG, SPECIFICATION, "tensorboard"),
+    WEIGHTS: (TRAINING_LOG, SPECIFICATION, TENSORBOARD),
     SCORES: (METRICS, PREDICTIONS),
 }
 """The files that are written with an artifact, and belong to the same version."""

@@ -32,6 +32,8 @@ from pipeline_lib.config.training import Recipe
 SELECTED = "report"
 """The name of the target that covers whatever ``select`` names."""
 
+Tracker = Literal["wandb", "mlflow"]
+
 _TRIAL_VIDEOS = {"train": 8, "validation": 4, "test": 4, "unlabeled": 4}
 _TRIAL_SCALE = 2e-5
 
@@ -92,6 +94,8 @@ class Config(Section):
     shared_store: PathText | None = None
     """Somebody else's output folder, whose frames and flow are used if they match yours. It is never written to."""
     hardware: Hardware = Hardware()
+    tracker: Tracker | None = None
+    """Also log trainings and their final metrics to Weights & Biases or MLflow. Changing this reruns nothing."""
     plugins: list[PathText] = []
     """Python files or modules that register models, objectives, distances or dataset formats (docs/plugins.md)."""
     datasets: dict[Name, DatasetConfig]

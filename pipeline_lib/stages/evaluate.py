@@ -1,6 +1,7 @@
 """Evaluate a trained network with one protocol."""
 
 from collections.abc import Mapping
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -12,6 +13,7 @@ from pipeline_lib.config.base import non_default
 from pipeline_lib.config.experiments import Ensemble
 from pipeline_lib.config.job_specs import EvaluationSpec
 from pipeline_lib.config.registry import eval_modalities
+from pipeline_lib.config.root import Tracker
 from pipeline_lib.stages import JobPlan
 
 if TYPE_CHECKING:
@@ -39,17 +41,29 @@ def plan_job(jobs: "Jobs", wildcards: Mapping[str, str]) -> JobPlan | None:
     if isinstance(replicate.entry, Ensemble):
         return None
     modules = stage_modules.evaluation_modules(replicate.trained.model.name, replicate.task)
-    return plan_inference(replicate, replicate.evaluation(wildcards["protocol"]), modules)
+    job_plan = plan_inference(replicate, replicate.evaluation(wildcards["protocol"]), modules)
+    return replace(job_plan, options={**job_plan.options, "tracker": jobs.plan.configuration.tracker})
 
 
 def run(
-    spec: Json[EvaluationSpec], root: Path, output: Path | None = None, num_workers: int | None = None
+    spec: Json[EvaluationSpec],
+    root: Path,
+    output: Path | None = None,
+    num_workers: int | None = None,
+    tracker: Tracker | None = None,
 ) -> dict[str, Any]:
-    """Evaluate a replicate and write scores.h5 and metrics.json."""
+    """Evaluate a replicate and write scores.h5 and metrics.json. The metrics are also added to its training's logs."""
     from pipeline_lib.evaluation.evaluate import evaluate
+    from pipeline_lib.tracking.runs import log_evaluation
 
-    output = output or Layout(root).evaluation(*spec.path_parts)
-    return evaluate(spec, root, output, num_workers)
+    layout = Layout(root)
+    usual_output = layout.evaluation(*spec.path_parts)
+    metrics = evaluate(spec, root, output or usual_output, num_workers)
+
+    if output in (None, usual_output):
+        training = spec.training
+        log_evaluation(layout.weights(training.experiment, training.split, training.seed), metrics, tracker)
+    return metrics
 
 
 def describe(metrics: dict[str, Any]) -> str:

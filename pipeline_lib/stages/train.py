@@ -10,6 +10,7 @@ from pydantic import Json, PositiveInt
 from pipeline_lib.config import stage_modules
 from pipeline_lib.config.experiments import IMPORTED
 from pipeline_lib.config.job_specs import TrainingSpec
+from pipeline_lib.config.root import Tracker
 from pipeline_lib.stages import JobPlan
 
 if TYPE_CHECKING:
@@ -37,6 +38,7 @@ def plan_job(jobs: "Jobs", wildcards: Mapping[str, str]) -> JobPlan:
         "spec": spec,
         "activation_checkpointing": spec.hardware.activation_checkpointing,
         "runtime_options": spec.recipe.runtime_options,
+        "tracker": jobs.plan.configuration.tracker,
     }
     backbone = local_files(spec.model.options["backbone"]) if spec.model.name == "hub" else []
     return JobPlan(
@@ -59,6 +61,7 @@ def run(
     overfit: PositiveInt | None = None,
     activation_checkpointing: Literal["auto", "always", "never"] | None = None,
     runtime_options: Json[dict[str, Any]] | None = None,
+    tracker: Tracker | None = None,
 ) -> int:
     """Train a model, or resume from its latest checkpoint."""
     from pipeline_lib.training.train import train
@@ -72,4 +75,4 @@ def run(
         # cuBLAS reads this at start-up. Without it the order of summation can vary.
         os.environ.setdefault("CUBLAS_WORKSPACE_CONFIG", ":4096:8")
     spec = spec.model_copy(update={"hardware": hardware, "recipe": recipe})
-    return train(spec, root, output, num_workers, overfit)
+    return train(spec, root, output, num_workers, overfit, tracker)

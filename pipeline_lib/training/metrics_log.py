@@ -1,7 +1,6 @@
 """Log a training: reproducible JSON lines (part of the artifact), TensorBoard events and phase timings (not)."""
 
 import json
-import logging
 import time
 from collections import deque
 from collections.abc import Iterator, Mapping
@@ -16,9 +15,8 @@ import torch
 from pipeline_lib.artifacts.atomic import write_bytes
 from pipeline_lib.artifacts.progress import Progress
 from pipeline_lib.config.training import Recipe
+from pipeline_lib.tracking.runs import RunLogger
 from pipeline_lib.utils.platforms import peak_memory_bytes
-
-logger = logging.getLogger(__name__)
 
 PHASES = ("data", "forward", "backward", "graph", "optimizer", "communication", "checkpoint", "validation")
 
@@ -126,7 +124,7 @@ class AverageMeter:
 
 @dataclass(eq=False)
 class MetricsLog:
-    """Logger of a training: ``metrics.jsonl``, TensorBoard events and the progress bar.
+    """Logger of a training: ``metrics.jsonl``, TensorBoard, the experiment tracker and the progress bar.
 
     The file has no timings, so that it is reproducible. It is written only with a checkpoint, because resuming discards
     later lines anyway. Every rank averages its ``losses``, but only one with a ``path`` writes anything.
@@ -139,12 +137,11 @@ class MetricsLog:
     label: str
     device: torch.device
     path: Path | None
-    tensorboard: Path
+    run: RunLogger
 
     def __post_init__(self) -> None:
         self.losses = AverageMeter()
         self.content = bytearray()
-        self._writer: Any = None
         self._progress: Progress | None = None
         self._notes = dict.fromkeys(("loss", "teacher", "validation", "speed"), "")
 
@@ -156,27 +153,19 @@ class MetricsLog:
         if self.path is None:
             yield
             return
-        from torch.utils.tensorboard import SummaryWriter
 
         write_bytes(self.path, self.content)
-        writer = self._writer = SummaryWriter(str(self.tensorboard), purge_step=step + 1)  # type: ignore[no-untyped-call]
-        try:
-            with Progress(self.label, self.recipe.num_steps, "steps", initial=step) as self._progress:
-                yield
-        finally:
-            with suppress(OSError):
-                writer.close()  # type: ignore[no-untyped-call]
+        self.run.is_complete = step == self.recipe.num_steps
+        with (
+            self.run.open(step + 1),
+            Progress(self.label, self.recipe.num_steps, "steps", initial=step) as self._progress,
+        ):
+            yield
 
     def write(self, step: int, values: Mapping[str, float], **timings: float) -> None:
-        """Log one line. ``timings`` (throughput, memory) go to TensorBoard only."""
+        """Log one line. ``timings`` (throughput, memory) are left out of ``metrics.jsonl``."""
         self.content += (json.dumps({"step": step, **values}) + "\n").encode()
-        try:
-            if self._writer is not None:
-                for name, value in {**values, **timings}.items():
-                    self._writer.add_scalar(tag(name), value, step)
-        except OSError as error:
-            logger.warning(f"TensorBoard events cannot be written ({error}); training continues without them")
-            self._writer = None
+        self.run.log(step, {tag(name): value for name, value in {**values, **timings}.items()})
 
     def step_done(self, step: int, lr: float) -> None:
         """Advance the progress bar to ``step`` and, if due, log the mean losses and the learning rate."""
@@ -192,6 +181,7 @@ class MetricsLog:
             if "teacher_top1" in values:
                 self._notes["teacher"] = f"teacher's train top1 {values['teacher_top1']:.2f}"
             self._notes["speed"] = f"{rate:.0f} clips/s"
+        self.run.is_complete = step == self.recipe.num_steps
         self._advance(1)
 
     def validation_done(self, step: int, values: Mapping[str, float]) -> None:

@@ -23,7 +23,7 @@ from torch import nn
 from torch.utils.checkpoint import checkpoint
 
 from pipeline_lib.artifacts.atomic import write_bytes, write_json
-from pipeline_lib.artifacts.layout import SPECIFICATION, TRAINING_LOG, WEIGHTS, Layout
+from pipeline_lib.artifacts.layout import SPECIFICATION, TENSORBOARD, TRAINING_LOG, WEIGHTS, Layout
 from pipeline_lib.artifacts.ledger import claim
 from pipeline_lib.artifacts.manifest_summary import read_summary
 from pipeline_lib.artifacts.provenance import (
@@ -50,6 +50,7 @@ from pipeline_lib.models.initialize import initialize, match_classes, same_class
 from pipeline_lib.models.io import load_weights, save_weights
 from pipeline_lib.objectives.base import Outputs, TrainingObjective, TrainModule
 from pipeline_lib.tasks.base import load_task
+from pipeline_lib.tracking.runs import RunLogger
 from pipeline_lib.training.checkpoints import EXIT_INTERRUPTED, CheckpointPolicy, Checkpoints
 from pipeline_lib.training.collapse import CollapseMonitor, ignores_input
 from pipeline_lib.training.cuda_graphs import trial_pass
@@ -158,7 +159,12 @@ def fits(module: nn.Module, total_loss: Callable[[], torch.Tensor], spare_bytes:
 
 
 def train(
-    spec: TrainingSpec, root: Path, output: Path, num_workers: int | None = None, overfit: int | None = None
+    spec: TrainingSpec,
+    root: Path,
+    output: Path,
+    num_workers: int | None = None,
+    overfit: int | None = None,
+    tracker: str | None = None,
 ) -> int:
     """Train a model, resuming from the latest checkpoint with the same provenance.
 
@@ -169,6 +175,7 @@ def train(
             ``checkpoints/`` and finally ``weights.safetensors``.
         num_workers: Data loader workers, chosen automatically if None. They do not affect the result.
         overfit: Train on only this many videos, to check that the model can memorize them. The workflow never sets it.
+        tracker: Also log to ``wandb`` or ``mlflow``. It does not affect the result.
 
     Returns:
         0, or ``EXIT_INTERRUPTED`` after a signal. In that case a checkpoint is saved and the same command resumes.
@@ -201,7 +208,9 @@ def train(
             return 0
 
         if recipe.steps:
-            trainer = _build_trainer(objective, stage, layout, index, validation_index, device, ranks, num_workers)
+            trainer = _build_trainer(
+                objective, stage, layout, index, validation_index, device, ranks, num_workers, tracker
+            )
             return _run_trainer(trainer, objective, stage)
 
         if ranks.is_main:
@@ -251,6 +260,7 @@ def _build_trainer(
     device: torch.device,
     ranks: DistContext,
     num_workers: int | None,
+    tracker: str | None,
 ) -> Trainer:
     """Build this rank's trainer at step 0, with its model, teacher, data loaders, checkpoints and log."""
     spec = objective.spec
@@ -301,7 +311,8 @@ def _build_trainer(
     ranks.barrier()
     log = checkpoints.folder / TRAINING_LOG
     label = f"train {spec.experiment} {spec.split}-{spec.seed}"
-    metrics = MetricsLog(recipe, label, device, log if ranks.is_main else None, output / "tensorboard")
+    run = RunLogger(spec.model_dump(mode="json"), output / TENSORBOARD, tracker)
+    metrics = MetricsLog(recipe, label, device, log if ranks.is_main else None, run)
     policy = CheckpointPolicy(recipe, checkpoints, writes=ranks.is_main)
     collapse = CollapseMonitor(recipe, objective, index.labels)
 

@@ -44,7 +44,7 @@ REPOSITORY = Path(__file__).resolve().parents[3]
 # Imported by every job.
 COMMON = ("artifacts", "config")
 # These are optional, and are used only if installed.
-OPTIONAL = {"triton"}
+OPTIONAL = {"triton", "mlflow", "wandb"}
 # Indirect dependencies: pandas needs pyarrow for Parquet, torch needs tensorboard, and transformers' DETR needs timm.
 BEHIND = {"training": {"pyarrow", "tensorboard", "timm"}, "report": {"pyarrow"}, "proposals": {"pyarrow", "timm"}}
 PROPOSALS = (TorchvisionDetector(source="torchvision"), HubDetector(source="hub", model="facebook/detr-resnet-50"))

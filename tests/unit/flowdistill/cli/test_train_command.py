@@ -28,7 +28,7 @@ def test_an_experiment_name_resolves_to_the_same_spec_as_in_the_workflow(
     plan, calls = load_plan(repository), []
     monkeypatch.setattr("pipeline_lib.stages.evaluate.describe", str)
     for stage in ("train", "evaluate"):
-        monkeypatch.setattr(f"pipeline_lib.stages.{stage}.run", lambda spec, root, *_: calls.append((spec, root)))
+        monkeypatch.setattr(f"pipeline_lib.stages.{stage}.run", lambda spec, root, *_, **__: calls.append((spec, root)))
     assert main(["train", "--project", str(repository), "--experiment", "baseline_demo", "--seed", "1"]) == 0
     assert main(["evaluate", "--project", str(repository), "--experiment", "d3d_demo", "--root", "elsewhere"]) == 0
     assert calls == [

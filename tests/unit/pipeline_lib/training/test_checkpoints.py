@@ -14,6 +14,7 @@ from pipeline_lib.artifacts.ledger import claim
 from pipeline_lib.artifacts.provenance import read_metadata
 from pipeline_lib.config.training import Recipe
 from pipeline_lib.models.io import load_weights, save_weights
+from pipeline_lib.tracking.runs import RunLogger
 from pipeline_lib.training.checkpoints import Checkpoints
 from pipeline_lib.training.metrics_log import AverageMeter, MetricsLog
 from pipeline_lib.utils.errors import UserError
@@ -151,7 +152,8 @@ def test_unreadable_weights_are_named(tmp_path):
 
 def metrics_log(folder: Path) -> MetricsLog:
     recipe = Recipe(source="", optimizer={}, schedule={"lr": 0.1}, steps=9, global_batch_size=1, sampling={})
-    return MetricsLog(recipe, "test", torch.device("cpu"), folder / "metrics.jsonl", folder / "tensorboard")
+    run = RunLogger({"teacher": None}, folder / "tensorboard")
+    return MetricsLog(recipe, "test", torch.device("cpu"), folder / "metrics.jsonl", run)
 
 
 def test_the_log_is_restored_from_the_checkpoint(tmp_path):
