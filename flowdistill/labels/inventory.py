@@ -13,7 +13,7 @@ from typing import NamedTuple
 import pyarrow as pa
 
 from flowdistill.labels.listing import RecordingListing, write_recordings
-from flowdistill.labels.paths import VideoIndex, path_parts
+from flowdistill.labels.paths import VideoIndex
 from flowdistill.labels.source import LABEL_FILES, ClipFile, LabelSource
 from flowdistill.runs.dataset import FitDataset
 from flowdistill.runs.layout import VIDEO_LIST
@@ -21,11 +21,12 @@ from pipeline_lib.artifacts.checksums import write_checked_json
 from pipeline_lib.artifacts.layout import MANIFEST, SUMMARY
 from pipeline_lib.artifacts.tables import write_table
 from pipeline_lib.config.data import FrameFormat, check_data
-from pipeline_lib.datasets.annotation_files import raise_bad_rows, read_listing
+from pipeline_lib.datasets.annotation_files import read_listing
 from pipeline_lib.datasets.matching import FileIndex, apply_filter, filter_identity
 from pipeline_lib.datasets.schema import TEST, Finding, ListedVideo, Listing, manifest_schema
 from pipeline_lib.manifest import steps
 from pipeline_lib.manifest.findings import SplitOrigin, footage_findings, manifest_findings
+from pipeline_lib.manifest.label_mismatches import check_labels
 from pipeline_lib.manifest.summarize import check_fraction, count_by_subset, rows_by_reason
 from pipeline_lib.video.content import printable, write_shard_list
 from pipeline_lib.video.probe import Probe
@@ -39,9 +40,7 @@ def list_videos(dataset: FitDataset, source: LabelSource = LABEL_FILES) -> tuple
     check_data("`fit`", [DATASET_NAME], {DATASET_NAME: dataset})
     unsplit = dataset.model_copy(update={"validation_fraction": 0.0})
     listing = read_listing(unsplit, source=source) if dataset.window else read_listing(unsplit)
-
-    # A table may mark a clip as showing none of the classes, which makes it a negative example of all of them.
-    videos = steps.clean_listing(DATASET_NAME, listing, num_splits=1, needs_label=dataset.format != "table")
+    videos = steps.clean_listing(DATASET_NAME, listing, num_splits=1)
     if not dataset.filter.prefer_usable:
         videos = apply_filter(videos, dataset.filter, set())
     return listing, sorted(videos, key=lambda video: video.id)
@@ -89,6 +88,7 @@ class _Probed(NamedTuple):
     probed: dict[str, Probe]
     probes: dict[str, Probe]
     unfiltered: list[ListedVideo]
+    label_findings: list[Finding]
 
     def clip_file(self, video: ListedVideo) -> ClipFile | None:
         """Describe the file of a video, unless it is missing."""
@@ -99,31 +99,17 @@ class _Probed(NamedTuple):
         return ClipFile(printable(self.files.relative(video.path)), content, probe.seconds)
 
 
-def _refuse_ambiguous_names(videos: Sequence[ListedVideo], index: VideoIndex) -> None:
-    """Raise ``UserError`` if a path is only the end of several files' paths, and the class does not tell them apart."""
-    problems = []
-    for video in videos:
-        name = video.names[0]
-        if not video.path or index.relocated(name) or index.is_exact(name, video.path):
-            continue
-        others = [file for file in index.ending_in(path_parts(name)) if file != video.path]
-        if others and Path(video.path).parent.name.casefold() not in map(str.casefold, video.labels):
-            problems.append(f"{name} matches both {video.path} and {others[0]}. Add its folder to the path.")
-    raise_bad_rows(problems)
-
-
 def _probe_videos(dataset: FitDataset, source: LabelSource, probe_cache: Path, num_workers: int) -> _Probed:
     listing, listed = list_videos(dataset, source)
     index = VideoIndex.of(dataset)
     videos = steps.match_files(listed, index, dataset)
-    if dataset.format == "table":
-        _refuse_ambiguous_names(videos, index)
+    findings = check_labels(DATASET_NAME, videos, listing.classes) if dataset.format == "table" else []
     probed, _ = steps.probe_all(videos, index, dataset, probe_cache, num_workers)
     probes = dict.fromkeys((video.path for video in videos), Probe()) | probed
     videos = steps.resolve_segments(videos, probes)
     if dataset.filter.prefer_usable:
         videos = apply_filter(videos, dataset.filter, steps.rejection_reasons(videos, probes, dataset).keys())
-    return _Probed(listing, videos, index, probed, probes, listed)
+    return _Probed(listing, videos, index, probed, probes, listed, findings)
 
 
 def build_inventory(
@@ -143,7 +129,7 @@ def build_inventory(
     """
     folder.mkdir(parents=True, exist_ok=True)
     found = _probe_videos(dataset, source, probe_cache, num_workers)
-    listing, videos, index, probed, probes, unfiltered = found
+    listing, videos, index, probed, probes, unfiltered, label_findings = found
 
     accepted_suggestions: Collection[str] = ()
     edit_findings: Sequence[Finding]
@@ -169,6 +155,7 @@ def build_inventory(
         *manifest_findings(columns, num_splits, True, origin, listing.skipped, dataset.cross_validation or 0),
         *split_findings,
         *unmatched,
+        *label_findings,
         *steps.filter_findings(dataset.filter, columns),
         *edit_findings,
         *footage_findings({video.id: probed[video.path] for video in accepted if video.path in probed}),

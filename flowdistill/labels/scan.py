@@ -1,10 +1,8 @@
 """Detect the format of a user's folder or label file, and read it as a dataset (docs/labels.md)."""
 
-import itertools
 import os
 import re
 import statistics
-from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -31,10 +29,11 @@ from pipeline_lib.datasets.annotation_files import (
 )
 from pipeline_lib.datasets.class_map import ClassMap
 from pipeline_lib.datasets.custom import class_videos, subfolders
+from pipeline_lib.datasets.label_checks import refuse_joined_labels
 from pipeline_lib.datasets.label_tables import TIME_ROLES, LabelTable
 from pipeline_lib.datasets.matching import VIDEO_SUFFIXES, FileIndex, is_hidden
 from pipeline_lib.datasets.schema import TEST, UNLABELED, LabelNotes, ListedVideo
-from pipeline_lib.datasets.times import UNITS_HINT, time_role
+from pipeline_lib.datasets.times import time_role
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.storage import as_path, is_remote
 
@@ -50,8 +49,6 @@ _NUM_PROBED = 5
 # The duration that a point event counts as when the window is chosen.
 _POINT_SECONDS = 1.0
 _LABEL_SUFFIXES = (".csv", ".tsv", ".eaf", ".boris", ".json", ".xlsx")
-_ITEM_SEPARATOR = r"\s*[,+/&]\s*|(?<=\d) +(?=\d)"
-_TIME_COLUMN = re.compile(r"(?<![a-z])(start|begin|onset|end|stop|offset)(time|frame|(?![a-z]))|^(from|to|duration)$")
 
 
 @dataclass(frozen=True)
@@ -108,21 +105,6 @@ class DatasetScan:
         return ""
 
 
-def _refuse_joined_labels(classes: Sequence[str]) -> None:
-    """Raise if a class name seems to list other classes, as ``walk, talk`` or ``walk+talk`` does."""
-    names = {name.casefold() for name in classes}
-    items = {name: set(re.split(_ITEM_SEPARATOR, name.casefold())) - {""} for name in classes}
-    counts = Counter(itertools.chain(*items.values()))
-    for name in classes:
-        words = set(re.findall(r"[\w.-]+", name.casefold())) - {"and", "or", "choices"}
-        has_shared_items = items[name] & names or all(counts[item] > 1 for item in items[name])
-        if (len(words) > 1 and words <= names) or (len(items[name]) > 1 and has_shared_items):
-            raise UserError(
-                f"The label {name!r} looks like a list of classes. Separate several labels with |, as in walk|talk. "
-                "If it is one class, join its words with _."
-            )
-
-
 def read_dataset(dataset: FitDataset, source: LabelSource = LABEL_FILES) -> DatasetScan:
     """Read the labels of a configured dataset, without splitting it."""
     # With the fraction set to 0, every validation video comes from the user's own split.
@@ -133,12 +115,12 @@ def read_dataset(dataset: FitDataset, source: LabelSource = LABEL_FILES) -> Data
         videos = [listed_video(recording, unsplit) for recording in recordings]
         videos = [video._replace(subsets=video.subsets or ("train",)) for video in videos]
         scan = DatasetScan(dataset, videos, notes, recordings)
-    else:
-        listing = read_listing(unsplit)
-        scan = DatasetScan(dataset, listing.videos, listing.notes)
-    if "label" in scan.notes.columns.values():
-        _refuse_joined_labels(scan.classes)
-    return scan
+        if "label" in notes.columns.values():
+            refuse_joined_labels(scan.classes)
+        return scan
+
+    listing = read_listing(unsplit)
+    return DatasetScan(dataset, listing.videos, listing.notes)
 
 
 def with_edits(scan: DatasetScan, manifest_folder: Path) -> DatasetScan:
@@ -323,17 +305,6 @@ def _scan_files(files: Mapping[str, Path], roots: list[str], options: _Options, 
         window = next((seconds for seconds in (0.5, 1.0) if typical < 1.5 * seconds), 2.0)
         roots = _with_folders_of(scan.recordings, dataset.videos)
         return replace(scan, dataset=dataset.model_copy(update={"window": window, "videos": roots}))
-    times = [
-        column
-        for column, role in scan.notes.columns.items()
-        if not role and (_TIME_COLUMN.search(column) or time_role(column) in ("start", "end", "duration"))
-    ]
-    if len(times) > 1 and not any(video.trim for video in scan.videos) and "start" not in options.columns:
-        raise UserError(
-            f"{first}: the columns {', '.join(times)} would be ignored. If they are the times of events, name them "
-            f"with `--columns start=NAME,end=NAME`. {UNITS_HINT} If the videos are already trimmed, pass `--columns "
-            "start=,end=`."
-        )
     return scan
 
 

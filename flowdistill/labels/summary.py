@@ -1,10 +1,9 @@
 """Tell the user how their labels were read, and what looks wrong in them."""
 
-import re
 import shutil
 import textwrap
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from copy import deepcopy
 from dataclasses import replace
 from pathlib import Path
@@ -13,6 +12,7 @@ from flowdistill.labels.hints import pieces_hints
 from flowdistill.labels.paths import VideoIndex
 from flowdistill.labels.scan import MIN_RECORDING_SECONDS, DatasetScan, label_files, typical_seconds
 from flowdistill.temporal.events import Recording, Span, subtract_spans, total_seconds
+from pipeline_lib.datasets.label_checks import warn_about_classes, warn_about_groups
 from pipeline_lib.datasets.matching import UNKNOWN_FILES, FileIndex, match, unknown_files
 from pipeline_lib.datasets.reserved_labels import ANNOTATED, BACKGROUND
 from pipeline_lib.utils.errors import counted, first_few
@@ -23,20 +23,6 @@ _MAX_JOINED_FILES = 10
 # A background fraction outside this range suggests that the labels were misread.
 _MIN_BACKGROUND = 0.05
 _MAX_BACKGROUND = 0.98
-
-
-def _spelling(name: str) -> str | float:
-    """Normalize a name so that variants compare equal, such as ``Fall down`` and ``fall_down``, or 1 and 01."""
-    if re.fullmatch(r"-?\d+(\.\d*)?", name):
-        return float(name)
-    return re.sub(r"(?<!\d)[\s_.'-]|[\s_.'-](?!\d)", "", name.casefold())
-
-
-def _spellings(names: Iterable[str]) -> list[str]:
-    variants = defaultdict(list)
-    for name in sorted(set(names)):
-        variants[_spelling(name)].append(repr(name))
-    return [" and ".join(names) for names in variants.values() if len(names) > 1]
 
 
 def _given_groups(scan: DatasetScan) -> list[str]:
@@ -106,15 +92,8 @@ def label_warnings(scan: DatasetScan, source: Path) -> list[str]:
     scan = replace(scan, notes=deepcopy(scan.notes))
     notes = scan.notes
     classes = [*scan.classes, ANNOTATED] if scan.recordings else scan.classes
-    for names in _spellings(classes):
-        notes.warn("These count as different classes: {}. If they are the same, use one spelling.", names)
-    for name in classes:
-        if re.search(r"\w\s*[,+|;]\s*\w", name):
-            notes.warn("Each of these counts as one class: {}. A table can give several labels as a|b.", repr(name))
-        if re.fullmatch(r"(?i)nan?|n/a|null|\?+", name):
-            notes.warn("These count as classes: {}. For a video without a label, leave the cell empty.", repr(name))
-    for names in _spellings(_given_groups(scan)):
-        notes.warn("These count as different groups: {}. If they are the same, use one spelling.", names)
+    warn_about_classes(classes, notes)
+    warn_about_groups(_given_groups(scan), notes)
 
     for path in label_files(source) if source.is_dir() else ():
         if path.as_posix() not in (*scan.dataset.annotations.values(), scan.dataset.sheet):

@@ -17,7 +17,7 @@ from typing import NamedTuple
 from flowdistill.fitting.known_videos import find_labels
 from flowdistill.fitting.run_state import editable_files, infer_dataset, locked, rebuild_state
 from flowdistill.frames.durations import probe_durations
-from flowdistill.labels.paths import ends_alike, number_twins, path_parts, shared_tail
+from flowdistill.labels.paths import ends_alike, number_twins, shared_tail
 from flowdistill.labels.scan import label_files
 from flowdistill.runs import trust
 from flowdistill.runs.layout import RunLayout
@@ -40,6 +40,7 @@ from flowdistill.study.label_files.rewrite import rewrite_paths, stated_paths
 from flowdistill.temporal.regions import Region, format_regions, names_video, read_regions, regions_for
 from pipeline_lib.artifacts.atomic import write_bytes
 from pipeline_lib.datasets.matching import FileIndex, video_stem
+from pipeline_lib.datasets.table_paths import path_parts
 from pipeline_lib.utils.errors import UserError, first_few
 from pipeline_lib.utils.platforms import relative_path
 from pipeline_lib.utils.storage import as_path, is_remote

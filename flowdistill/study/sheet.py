@@ -21,14 +21,7 @@ from typing import NamedTuple
 
 from flowdistill.frames.durations import measure
 from flowdistill.labels.file_order import natural_order, order_doubt
-from flowdistill.labels.paths import (
-    VideoIndex,
-    ends_alike,
-    is_from_elsewhere,
-    path_tails,
-    shared_tail,
-    unconfirmed_match,
-)
+from flowdistill.labels.paths import VideoIndex, ends_alike, shared_tail, unconfirmed_match
 from flowdistill.temporal.observation import Observation, whole_videos
 from flowdistill.temporal.regions import ALL_VIDEOS, Region, Regions, regions_for
 from pipeline_lib.artifacts.atomic import write_bytes
@@ -41,6 +34,7 @@ from pipeline_lib.datasets.annotation_files import (
     read_header,
 )
 from pipeline_lib.datasets.matching import VIDEO_SUFFIXES, FileIndex, is_hidden, split_suffix
+from pipeline_lib.datasets.table_paths import is_from_elsewhere, path_tails
 from pipeline_lib.datasets.times import parse_time, time_role
 from pipeline_lib.utils.errors import UserError, first_few
 from pipeline_lib.utils.platforms import relative_path

@@ -8,17 +8,16 @@ import pkgutil
 import re
 import unicodedata
 from collections import Counter
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, TextIO, TypeVar
 
 from pipeline_lib.artifacts.checksums import digest, file_digest
 from pipeline_lib.config.data import DatasetConfig
-from pipeline_lib.datasets.schema import TEST, UNLABELED, ListedVideo, Listing
+from pipeline_lib.datasets.schema import TEST, UNLABELED, Listing
 from pipeline_lib.datasets.split import assign_folds, fold_subsets
 from pipeline_lib.utils.errors import UserError, first_few
-from pipeline_lib.utils.safe_load import parse_json
 from pipeline_lib.utils.storage import as_path
 from pipeline_lib.video.content import printable
 
@@ -173,41 +172,6 @@ def _numbered_cells(path: Path) -> Iterator[tuple[int, list[str]]]:
             yield line, [match["path"], "|".join(map(str, numbers))]
 
 
-def check_numbering(numbers: Collection[str], classes: Sequence[str], dataset: DatasetConfig) -> None:
-    """Raise ``UserError`` if the class ``numbers`` of a list count from 1, which would shift every name by one."""
-    if classes and "0" not in numbers and str(len(classes)) in numbers and str(len(classes)) not in classes:
-        raise UserError(
-            f"A list uses the class number {len(classes)} but not 0, although {annotation(dataset, CLASS_LIST)} "
-            f"names the classes 0 to {len(classes) - 1}. It appears to count from 1: subtract 1 from each number."
-        )
-
-
-def name_classes(videos: Sequence[ListedVideo], dataset: DatasetConfig) -> list[ListedVideo]:
-    """Replace the class numbers of PySlowFast's and MMAction2's lists with names. Other annotations are unchanged.
-
-    The names come from ``annotations.labels``, in which line 1 is class 0. Without that file they come from the videos'
-    folders, provided that each class has a folder name of its own. Otherwise the numbers serve as names.
-    """
-    if not any(map(is_numbered_list, annotation_paths(dataset).values())):
-        return list(videos)
-    classes = class_list(dataset) or []
-    for subsets in {video.subsets for video in videos}:
-        numbers = {label for video in videos if video.subsets == subsets for label in video.labels}
-        check_numbering(numbers, classes, dataset)
-    names = {str(number): name for number, name in enumerate(classes)}
-    if not names:
-        pairs = {(label, Path(video.names[0]).parent.name) for video in videos for label in video.labels}
-        folders = {folder for _, folder in pairs} - SUBSET_ALIASES.keys()
-        if len(pairs) == len(dict(pairs)) == len(folders) > 1:
-            names = dict(pairs)
-
-    renamed = []
-    for video in videos:
-        class_names = tuple(names.get(label, label) for label in video.labels)
-        renamed.append(video._replace(labels=class_names))
-    return renamed
-
-
 def read_cells(path: Path, num_skipped: int = 0) -> Iterator[tuple[int, list[str]]]:
     """Yield ``(line number, stripped cells)`` after ``num_skipped`` lines, split at commas, semicolons or tabs."""
     if not num_skipped and is_numbered_list(path):
@@ -333,53 +297,6 @@ def annotation_paths(dataset: DatasetConfig) -> dict[str, Path]:
 def all_sources(dataset: DatasetConfig) -> dict[str, Path]:
     """Return all files in ``annotations``, keyed by their provenance names."""
     return named_sources([as_path(value) for value in dataset.annotations.values() if value])
-
-
-def class_list(dataset: DatasetConfig) -> list[str] | None:
-    """Read the class names from ``annotations.labels``, starting with class 0, or return None if it is not set.
-
-    The file has one name per line, or is a label map in JSON, or a CSV with the columns ``id,name``.
-    """
-    if not dataset.annotations.get(CLASS_LIST):
-        return None
-    path = annotation(dataset, CLASS_LIST)
-    classes = _read_classes(path)
-    repeated = [name for name, count in Counter(classes).items() if count > 1]
-    if repeated:
-        raise UserError(f"{path} lists some classes more than once: {first_few(repeated)}. Give each its own name.")
-    return classes
-
-
-def _read_classes(path: Path) -> list[str]:
-    classes = read_lines(path)
-    if not classes:
-        raise UserError(f"{path} lists no class; it must have one class name a line.")
-    if classes[0] == "id,name":
-        return _sorted_by_number([(row["id"], row["name"]) for row in csv_rows(path, ("id", "name"))], path)
-
-    try:
-        label_map = parse_json("\n".join(classes))
-    except ValueError:
-        return classes
-    if isinstance(label_map, list):
-        label_map = dict(enumerate(label_map))
-    if not isinstance(label_map, dict):
-        return classes
-
-    # PySlowFast maps names to numbers, and puts a second pair of quotes around names that contain spaces.
-    pairs = [(str(key).strip('"'), str(value)) for key, value in label_map.items()]
-    if not all(key.isdecimal() for key, _ in pairs):
-        pairs = [(number, name) for name, number in pairs]
-    return _sorted_by_number(pairs, path)
-
-
-def _sorted_by_number(pairs: Sequence[tuple[str, str]], path: Path) -> list[str]:
-    """Return the class names of the label map at ``path`` in order, given its ``(number, name)`` pairs."""
-    names = dict(pairs)
-    numbers = [str(number) for number in range(len(pairs))]
-    if not names or names.keys() != set(numbers):
-        raise UserError(f"{path} must number its classes from 0 without gaps, or list one class name per line.")
-    return [composed(names[number]) for number in numbers]
 
 
 def finite(value: Any) -> float:

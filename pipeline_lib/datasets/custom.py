@@ -17,12 +17,12 @@ from pipeline_lib.datasets.annotation_files import (
     CsvRow,
     all_sources,
     annotation_paths,
-    check_numbering,
-    class_list,
+    is_numbered_list,
     match_lines,
-    name_classes,
 )
 from pipeline_lib.datasets.class_map import ClassMap
+from pipeline_lib.datasets.label_checks import refuse_events, refuse_ignored_times, refuse_joined_labels
+from pipeline_lib.datasets.label_maps import class_list, name_by_folders, name_classes
 from pipeline_lib.datasets.label_tables import NO_CLASS, SPLIT_ROLES, LabelTable, parse_span, parse_subset, split_labels
 from pipeline_lib.datasets.matching import VIDEO_SUFFIXES, FileIndex, files_below, is_hidden, split_suffix
 from pipeline_lib.datasets.reserved_labels import UNSCORED
@@ -35,6 +35,8 @@ from pipeline_lib.utils.storage import as_path
 from pipeline_lib.video.content import printable
 
 RowReader = Callable[[Path, LabelNotes], list[CsvRow]]
+# Charades lists a video's actions as `c092 11.90 21.20;c147 0.00 12.60`. Its classification task ignores the times.
+_CHARADES_TIMES = re.compile(r"(?<=^c\d{3})(?: +\d+(?:\.\d+)?){2}$")
 
 
 def in_all_splits(subset: str, dataset: DatasetConfig) -> tuple[str, ...]:
@@ -87,14 +89,28 @@ def read_table(dataset: DatasetConfig, converters: Mapping[str, RowReader] = {})
         if len(table.class_columns) == 1 and not classes:
             raise table.missing("label")
         rows = _join_rows(table.parse(partial(parse_row, units=table.units)), notes)
+        if "start" not in dataset.columns and not any(video.trim for video in rows):
+            refuse_ignored_times(path, notes)
         if len(paths) > 1:
             _check_subset_column(rows, key, notes)
         videos += rows
 
-    videos = name_classes(videos, dataset)
+    are_numbers = any(map(is_numbered_list, paths.values()))
+    videos, class_names = name_classes(videos, dataset, notes, are_numbers)
+    if are_numbers and class_names is None:
+        videos = name_by_folders(videos)
     classes.check((label for video in videos for label in video.labels), notes)
     videos = [_with_classes(video, classes, dataset, notes) for video in videos]
-    return Listing(videos, all_sources(dataset), class_list(dataset), notes=notes)
+    if class_names is not None:
+        class_names = list(dict.fromkeys(filter(None, map(classes.rename, class_names))))
+
+    if not are_numbers and "label" in notes.columns.values():
+        refuse_events(videos)
+        refuse_joined_labels({label for video in videos for label in video.labels}.difference(class_names or ()))
+    # The user has made the split, so nothing more is held out.
+    if any("validation" in video.subsets for video in videos):
+        videos = [video._replace(subsets=video.subsets or in_all_splits("train", dataset)) for video in videos]
+    return Listing(videos, all_sources(dataset), class_names, notes=notes, has_negatives=True)
 
 
 def _check_subset_column(videos: Sequence[ListedVideo], key: str, notes: LabelNotes) -> None:
@@ -167,7 +183,8 @@ def _table_video(
         raise row.error("path is empty.")
     file = os.path.normpath(os.path.join(folder, row["path"]))  # noqa: PTH118 (faster)
     row["path"] = spellings.setdefault(file, row["path"])
-    labels = tuple(label for label in dict.fromkeys(split_labels(row["label"])) if label != NO_CLASS)
+    listed = (_CHARADES_TIMES.sub("", label) for label in split_labels(row["label"]))
+    labels = tuple(label for label in dict.fromkeys(listed) if label != NO_CLASS)
     subsets = _row_subsets(dataset, key, row) if row["label"] else in_all_splits(UNLABELED, dataset)
     id = split_suffix(row["path"])[0]
     group = row.get("group") or group_of(id, dataset.group_pattern)
@@ -292,14 +309,13 @@ _LINE = re.compile(rf"(?P<folder>\S.*?)\s+(?P<total>{WHOLE_NUMBER})(?P<labels>(?
 def read_rawframes(dataset: DatasetConfig) -> Listing:
     """Read MMAction2 annotation files or, if there are none, scan for ``class/video`` directories.
 
-    Each line is ``folder total_frames label``, with one or more 0-based labels. ``annotations.labels`` may point to a
-    class list in index order; otherwise the indices are the class names. The keys ``train``, ``validation`` (or
+    Each line is ``folder total_frames label``, with one or more class numbers. ``annotations.labels`` may point to a
+    label map that names them; otherwise the numbers are the class names. The keys ``train``, ``validation`` (or
     ``val``), ``test`` and ``unlabeled`` give the subset, and a lone ``train`` file is split automatically. Class
     directories may be nested in ``train`` and ``validation``.
     """
     paths = annotation_paths(dataset)
-    classes = class_list(dataset)
-    if not paths and classes is not None:
+    if not paths and dataset.annotations.get(CLASS_LIST):
         raise UserError(
             "annotations.labels applies only to annotation files; class folders have their own names. Remove it."
         )
@@ -309,22 +325,16 @@ def read_rawframes(dataset: DatasetConfig) -> Listing:
     for key, path in paths.items():
         subsets = in_all_splits(subset_for_key(key, paths), dataset)
         matches = match_lines(path, _LINE, "'folder total_frames label'")
-        videos += [_listed(match, classes, subsets) for _, match in matches]
-        numbers = {str(int(number)) for _, match in matches for number in match["labels"].split()}
-        check_numbering(numbers, classes or (), dataset)
-    return Listing(videos, all_sources(dataset), classes)
+        videos += [_listed(match, subsets) for _, match in matches]
+    notes = LabelNotes()
+    videos, classes = name_classes(videos, dataset, notes, are_numbers=True)
+    return Listing(videos, all_sources(dataset), classes, notes=notes)
 
 
-def _listed(match: re.Match[str], classes: list[str] | None, subsets: tuple[str, ...]) -> ListedVideo:
+def _listed(match: re.Match[str], subsets: tuple[str, ...]) -> ListedVideo:
     folder = match["folder"].rstrip("/").removeprefix("./")
-    numbers = [int(number) for number in match["labels"].split()]
-    labels = tuple(map(str, numbers))
-    reason = ""
-    if classes is not None:
-        labels = tuple(classes[number] for number in numbers if number < len(classes))
-        if max(numbers) >= len(classes):
-            reason = f"unknown label: {max(numbers)}, the list of classes has {len(classes)}"
-    return ListedVideo(folder, labels, subsets, (folder,), reason=reason, num_frames=int(match["total"]))
+    labels = tuple(str(int(number)) for number in match["labels"].split())
+    return ListedVideo(folder, labels, subsets, (folder,), num_frames=int(match["total"]))
 
 
 def _class_folders(dataset: DatasetConfig) -> list[ListedVideo]:

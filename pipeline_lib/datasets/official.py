@@ -13,7 +13,6 @@ from typing import Any, NamedTuple
 
 from pipeline_lib.config.data import DatasetConfig
 from pipeline_lib.datasets.annotation_files import (
-    CLASS_LIST,
     DOCUMENT,
     SUBSET_ALIASES,
     SUBSET_NAMES,
@@ -22,16 +21,15 @@ from pipeline_lib.datasets.annotation_files import (
     all_sources,
     annotation,
     annotation_paths,
-    class_list,
     finite,
     is_numbered_list,
     match_lines,
-    name_classes,
     named_sources,
     parse_rows,
     read_lines,
     read_text,
 )
+from pipeline_lib.datasets.label_maps import class_list, name_by_folders, name_classes
 from pipeline_lib.datasets.matching import YOUTUBE_ID_LENGTH, video_stem
 from pipeline_lib.datasets.schema import UNLABELED, LabelNotes, ListedVideo, Listing
 from pipeline_lib.utils.errors import UserError
@@ -52,17 +50,13 @@ def read_sports1m(dataset: DatasetConfig) -> Listing:
     ``annotations.labels`` may point to ``labels.txt``, which names the 0-based label indices; otherwise the indices are
     the class names. Video files are named by YouTube ID.
     """
-    classes = class_list(dataset)
     videos = []
     for key in _LISTS:
-        path = annotation(dataset, key)
-        for line, match in match_lines(path, _LINE, "a YouTube URL and label numbers"):
-            numbers = [int(word) for word in match[2].split(",")]
-            if classes is not None and max(numbers) >= len(classes):
-                raise UserError(f"{path}:{line}: label {max(numbers)}, but {len(classes)} classes are listed.")
-            labels = [str(label) if classes is None else classes[label] for label in numbers]
-            videos.append(_named_by_id(match[1], key, *labels))
-    return Listing(videos, all_sources(dataset), classes, knows_sources=True)
+        for _, match in match_lines(annotation(dataset, key), _LINE, "a YouTube URL and label numbers"):
+            videos.append(_named_by_id(match[1], key, *(str(int(word)) for word in match[2].split(","))))
+    notes = LabelNotes()
+    videos, classes = name_classes(videos, dataset, notes, are_numbers=True)
+    return Listing(videos, all_sources(dataset), classes, notes=notes, knows_sources=True)
 
 
 def _segment(key: str, youtube_id: str, start: float, end: float, label: str, split: str) -> ListedVideo:
@@ -141,8 +135,12 @@ def read_kinetics(dataset: DatasetConfig) -> Listing:
         else:
             columns = ("label", "youtube_id", "time_start", "time_end")
             videos += parse_rows(path, columns, partial(_csv_segment, key, notes))
-    videos = _group_by_youtube_id(name_classes(videos, dataset))
-    return Listing(videos, all_sources(dataset), class_list(dataset), notes=notes, knows_sources=True)
+
+    are_numbers = any(map(is_numbered_list, annotation_paths(dataset).values()))
+    videos, classes = name_classes(videos, dataset, notes, are_numbers)
+    if are_numbers and classes is None:
+        videos = name_by_folders(videos)
+    return Listing(_group_by_youtube_id(videos), all_sources(dataset), classes, notes=notes, knows_sources=True)
 
 
 def _group_by_youtube_id(videos: list[ListedVideo]) -> list[ListedVideo]:
@@ -198,8 +196,7 @@ def read_something_v2(dataset: DatasetConfig) -> Listing:
             raise UserError(
                 f"{path} must list entries with an id and a template ({type(error).__name__}: {error}); see {DOCUMENT}."
             ) from error
-    classes = list(_json(annotation(dataset, CLASS_LIST))) if dataset.annotations.get(CLASS_LIST) else None
-    return Listing(videos, all_sources(dataset), classes)
+    return Listing(videos, all_sources(dataset), class_list(dataset))
 
 
 _UCF101_GROUP = re.compile(r"_g(\d+)_c\d+$")

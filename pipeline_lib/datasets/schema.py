@@ -141,6 +141,7 @@ class Listing:
         skipped: Number of ignored files in the video directories, by reason.
         drawn: Ids of the videos that are split automatically. Their subsets are final only in the manifest.
         knows_sources: Whether videos without a common ``group`` are known to come from different source videos.
+        has_negatives: Whether a video without labels shows none of the classes, instead of lacking its label.
         notes: How the user's own labels were read.
     """
 
@@ -154,6 +155,7 @@ class Listing:
     drawn: set[str] = field(default_factory=set)
     notes: LabelNotes = field(default_factory=LabelNotes)
     knows_sources: bool = False
+    has_negatives: bool = False
 
 
 def subset_columns(num_splits: int) -> list[str]:

@@ -51,6 +51,7 @@ from pipeline_lib.datasets.schema import (
     manifest_schema,
     subset_columns,
 )
+from pipeline_lib.datasets.table_paths import TableIndex, table_folders
 from pipeline_lib.manifest.findings import (
     ROW_CHECKS,
     SplitOrigin,
@@ -86,6 +87,7 @@ from pipeline_lib.manifest.summarize import (
     rows_by_reason,
     sort_findings,
 )
+from pipeline_lib.utils.errors import UserError
 from pipeline_lib.video.content import read_shard_list, write_shard_list
 from pipeline_lib.video.probe import Probe
 
@@ -135,9 +137,17 @@ def list_videos(name: str, dataset: DatasetConfig) -> tuple[Listing, list[Listed
     """Read the annotations, mark unusable videos, apply the filter and sort by id."""
     check_data(f"The manifest of {name}", [name], {name: dataset})
     _check_synthetic(dataset)
-    listing = read_listing(dataset)
-    has_keyframes = bool(listing.boxes or listing.keyframes)
-    videos = clean_listing(name, listing, dataset.num_splits, needs_label=not has_keyframes)
+    try:
+        listing = read_listing(dataset)
+    except UserError as error:
+        # The reader of tables also serves the commands, whose options it names.
+        if "--columns" not in str(error) and "--classes" not in str(error):
+            raise
+        raise UserError(
+            f"{error}\nIn a configuration file, `--columns ROLE=NAME` is `columns: {{ROLE: NAME}}`, and "
+            f"`--classes A,B` is `classes: [A, B]`, both under datasets.{name}. Write '' for an empty NAME."
+        ) from error
+    videos = clean_listing(name, listing, dataset.num_splits)
 
     settings = dataset.filter
     if listing.drawn or settings.prefer_usable:
@@ -177,6 +187,8 @@ def _sample_usable(
 
 
 def _file_index(dataset: DatasetConfig) -> FileIndex:
+    if dataset.format == "table":
+        return TableIndex(dataset.videos, bases=table_folders(dataset))
     return FileIndex(dataset.videos, dataset.format_entry.folders_of_frames)
 
 

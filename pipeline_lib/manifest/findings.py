@@ -9,7 +9,7 @@ from typing import Any, Literal, NamedTuple
 import numpy as np
 
 from pipeline_lib.datasets.annotation_files import composed
-from pipeline_lib.datasets.schema import ACCEPTED, TEST, Finding, ListedVideo, subset_columns
+from pipeline_lib.datasets.schema import ACCEPTED, TEST, UNLABELED, Finding, ListedVideo, subset_columns
 from pipeline_lib.manifest.summarize import SPLIT, rows_by_reason, with_setting
 from pipeline_lib.utils.errors import counted, first_few
 from pipeline_lib.video.probe import Probe
@@ -300,7 +300,9 @@ def footage_findings(videos: Mapping[str, Probe]) -> list[Finding]:
     return findings
 
 
-ROW_CHECKS = (SPLIT, "classes_without_train", "classes_without_validation", "several_labels", "unusable")
+NO_CLASS = "no_class"
+"""The check for videos that show none of the classes."""
+ROW_CHECKS = (SPLIT, "classes_without_train", "classes_without_validation", "several_labels", NO_CLASS, "unusable")
 """The checks that ``manifest_findings`` computes from the rows of a manifest."""
 
 
@@ -332,6 +334,17 @@ def manifest_findings(
         examples = first_few(multi_label_ids)
         findings.append(
             Finding("several_labels", "warning", message, len(multi_label_ids), effect, advice, examples, "multi_label")
+        )
+
+    rows = _accepted(columns, "id", "labels", "subset_1")
+    negative_ids = [id for id, labels, subset in rows if not labels and subset != UNLABELED]
+    if negative_ids and not expects_several:
+        message = "Some videos show none of the classes."
+        effect = "They are negative examples of every class."
+        advice = "Set `multi_label: true` in the objective, or give them a class of their own."
+        examples = first_few(negative_ids)
+        findings.append(
+            Finding(NO_CLASS, "warning", message, len(negative_ids), effect, advice, examples, "multi_label")
         )
 
     unusable = rows_by_reason(columns["reason"])

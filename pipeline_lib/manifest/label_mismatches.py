@@ -3,11 +3,13 @@
 import re
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterator, Mapping, Sequence
+from copy import deepcopy
 from functools import cache
 from itertools import combinations, permutations
 
 from pipeline_lib.config.data import DatasetConfig
 from pipeline_lib.datasets.annotation_files import DOCUMENT, SUBSET_ALIASES, composed
+from pipeline_lib.datasets.label_checks import warn_about_classes, warn_about_groups
 from pipeline_lib.datasets.matching import (
     YOUTUBE_ID_LENGTH,
     FileIndex,
@@ -191,11 +193,6 @@ def check_labels(name: str, videos: Sequence[ListedVideo], classes: Collection[s
     _check_first_numbers(name, labeled)
 
     findings = [*_folder_name_findings(usual, names, classes is not None), *_file_name_findings(labeled, names)]
-    similar = [" and ".join(map(repr, variants)) for variants in names.variants.values() if len(variants) > 1]
-    if similar:
-        found = "Some class names differ only in case or punctuation."
-        advice = "If they are the same class, use one spelling."
-        findings.append(Finding("spellings", "warning", found, 0, "They are separate.", advice, first_few(similar)))
     if len(set(folders)) < 2:
         return findings
 
@@ -380,10 +377,19 @@ def _file_findings(
 
 def _list_findings(listing: Listing, dataset: DatasetConfig) -> Iterator[Finding]:
     """Report the importer's warnings, and the lines of the class list and of ``filter.ids`` that match no video."""
-    for message in listing.notes.messages():
+    labels = {label for video in listing.videos for label in video.labels}
+    notes = deepcopy(listing.notes)
+    warn_about_classes(labels, notes, listing.classes or ())
+    if "group" in notes.columns.values():
+        warn_about_groups({video.group for video in listing.videos if video.group}, notes)
+    for message in notes.messages():
         yield Finding("annotations", "warning", message, 0, "")
 
-    labels = {label for video in listing.videos for label in video.labels}
+    ignored = [column for column, role in notes.columns.items() if column and not role]
+    if ignored:
+        advice = "To use one, give it a role in the dataset's `columns`, as in {group: subject}."
+        yield Finding("ignored_columns", "info", "Some columns are ignored.", 0, "", advice, first_few(ignored))
+
     unused = [name for name in listing.classes or () if name not in labels]
     if unused and not dataset.has_boxes:
         yield Finding(
@@ -392,7 +398,7 @@ def _list_findings(listing: Listing, dataset: DatasetConfig) -> Iterator[Finding
             f"No listed video has {len(unused)} of the {len(listing.classes or ())} classes in the class list.",
             0,
             "The model still gets an output for each.",
-            "Check that the class list belongs to these annotations, and that it has no header.",
+            "Check that the class list belongs to these annotations.",
             first_few(unused),
         )
     yield from filter_id_findings(listing.videos, dataset)

@@ -32,6 +32,7 @@ from pipeline_lib.datasets.schema import (
     subset_columns,
 )
 from pipeline_lib.datasets.split import split_videos
+from pipeline_lib.datasets.table_paths import TableIndex
 from pipeline_lib.manifest.findings import (
     SplitOrigin,
 )
@@ -173,6 +174,8 @@ def match_files(videos: Sequence[ListedVideo], index: FileIndex, dataset: Datase
         stored_path = printable(path)
         reason = "" if stored_path == path else "unusable name: it is not UTF-8; rename it"
         matched.append(video._replace(path=stored_path, reason=video.reason or reason))
+    if isinstance(index, TableIndex) and dataset.format == "table":
+        index.refuse_ambiguous(matched)
     return matched
 
 
@@ -235,12 +238,13 @@ def _with_printable_names(video: ListedVideo) -> ListedVideo:
     return video._replace(id=id, group=group, labels=tuple(map(composed, labels)))
 
 
-def clean_listing(name: str, listing: Listing, num_splits: int, needs_label: bool) -> list[ListedVideo]:
+def clean_listing(name: str, listing: Listing, num_splits: int) -> list[ListedVideo]:
     """Normalize the names of the listed videos, and reject those that are repeated or have no valid label."""
     if not listing.videos:
         raise UserError(f"{name}: the annotations list no video ({', '.join(listing.sources) or 'no file'}).")
     videos = [_with_printable_names(video) for video in listing.videos]
-    return reject_unusable(videos, num_splits, listing.classes, needs_label)
+    has_negatives = listing.has_negatives or listing.boxes or listing.keyframes
+    return reject_unusable(videos, num_splits, listing.classes, needs_label=not has_negatives)
 
 
 def _status(video: ListedVideo, reason: str) -> str:

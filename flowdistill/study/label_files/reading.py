@@ -13,7 +13,7 @@ import numpy as np
 
 from flowdistill.frames.durations import END_TOLERANCE_SECONDS, probe_durations
 from flowdistill.labels.formats import read_rows
-from flowdistill.labels.paths import VideoIndex, find_file, number_twins, path_parts
+from flowdistill.labels.paths import VideoIndex, find_file, number_twins
 from flowdistill.runs.dataset import FitDataset
 from flowdistill.study.label_files.coders import number_coders, rows_by_coder, warn_of_divided_classes, with_first_coder
 from flowdistill.study.label_files.pieces import join_rows
@@ -28,6 +28,7 @@ from pipeline_lib.datasets.label_tables import parse_subset
 from pipeline_lib.datasets.matching import RAW_SUFFIXES, FileIndex, split_suffix
 from pipeline_lib.datasets.reserved_labels import ACCEPTED, ANNOTATED, ASSISTED, BACKGROUND, CHECKED, UNSCORED
 from pipeline_lib.datasets.schema import UNLABELED, LabelNotes
+from pipeline_lib.datasets.table_paths import path_parts
 from pipeline_lib.datasets.times import UNITS_HINT
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.storage import StorageError, as_path, is_remote, local_copy

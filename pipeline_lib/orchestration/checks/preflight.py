@@ -23,6 +23,7 @@ from pipeline_lib.config.motions import PrecomputedParameters
 from pipeline_lib.config.proposals import BoxFile, HubDetector, TorchvisionDetector
 from pipeline_lib.config.stage_modules import training_modules
 from pipeline_lib.download.summary import describe_failures
+from pipeline_lib.manifest.findings import NO_CLASS
 from pipeline_lib.manifest.summarize import one_line, read_findings
 from pipeline_lib.models.pretrained.sources import SOURCES
 from pipeline_lib.orchestration.checks.config_references import check_experiments
@@ -284,6 +285,14 @@ class Preflight:
                     f"`flowdistill data check {self.layout.manifest_folder(replicate.dataset)}` lists what is missing."
                 )
                 return
+
+        has_negatives = any(finding["check"] == NO_CLASS for finding in summary.findings)
+        if has_negatives and replicate.objective.task == "classification":
+            yield (
+                f"{replicate.dataset} has videos that show none of the classes (the label `-`), which a softmax cannot "
+                f"predict. Set experiments.{replicate.experiment}.objective.multi_label to true, or give those videos "
+                "a class of their own."
+            )
 
         if replicate.objective.needs_keyframes:
             boxes = replicate.objective.learned_boxes if job.protocol is None else self.config.protocols[job.protocol]

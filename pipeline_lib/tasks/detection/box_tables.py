@@ -1,6 +1,5 @@
 """Importers for boxes in CSV files: AVA's annotations, and your own."""
 
-import re
 from collections import defaultdict
 from collections.abc import Iterator
 from functools import partial
@@ -11,17 +10,15 @@ from pipeline_lib.config.data import DatasetConfig
 from pipeline_lib.config.registry import EMPTY, EXCLUDED, UNNAMED
 from pipeline_lib.datasets.annotation_files import (
     DOCUMENT,
-    WHOLE_NUMBER,
     CsvRow,
     all_sources,
     annotation,
     annotation_paths,
-    class_list,
     parse_rows,
     read_cells,
-    read_text,
 )
 from pipeline_lib.datasets.custom import subset_for_key
+from pipeline_lib.datasets.label_maps import class_list, read_label_map
 from pipeline_lib.datasets.label_tables import parse_subset
 from pipeline_lib.datasets.matching import split_suffix
 from pipeline_lib.datasets.schema import Box, Keyframe, ListedVideo, Listing
@@ -38,22 +35,14 @@ LAST_KEYFRAME = 1798
 
 CORNERS = ("x1", "y1", "x2", "y2")
 _AVA_COLUMNS = ("video_id", "timestamp", *CORNERS, "action_id", "person_id")
-_ITEM = re.compile(r"\{([^}]*)\}")
-_NAME = re.compile(r'name:\s*"([^"]*)"')
-_ID = re.compile(rf"\b(?:label_)?id:\s*({WHOLE_NUMBER})")
 
 
 def read_action_list(path: Path) -> dict[int, str]:
-    """Read an AVA label map (v2.1 ``item {name id}``, v2.2 ``label {name label_id}``) as ID → action name."""
-    actions = {}
-    for item in _ITEM.findall(read_text(path)):
-        name = _NAME.search(item)
-        identifier = _ID.search(item)
-        if name and identifier:
-            actions[int(identifier[1])] = name[1]
-    if not actions:
-        raise UserError(f"{path} holds no action (item or label with name and id); see {DOCUMENT}.")
-    return actions
+    """Read an AVA label map, such as the official ``.pbtxt`` or MMAction2's ``label_map.txt``, as ID → action name."""
+    names = read_label_map(path)
+    if not all(id.isdecimal() and id != "0" for id in names):
+        raise UserError(f"{path} must give each action its number, and AVA's numbers start at 1; see {DOCUMENT}.")
+    return {int(id): name for id, name in names.items()}
 
 
 def _ava_rows(path: Path) -> Iterator[CsvRow]:

@@ -15,7 +15,6 @@ from pipeline_lib.datasets.schema import ListedVideo
 from pipeline_lib.manifest.build import build_manifest
 from pipeline_lib.manifest.summarize import UNMATCHED, read_findings
 from pipeline_lib.orchestration.plan import load_plan
-from pipeline_lib.utils.errors import UserError
 
 
 def manifest(folder: Path, files: list[str], lists: dict[str, str], **settings: Any) -> list[dict[str, Any]]:
@@ -86,12 +85,6 @@ def test_class_numbers_are_named_by_the_label_maps_of_other_toolkits(tmp_path: P
     lists = {"validation": "a.mp4 0\nb.mp4 1", "labels": labels}
     rows = manifest(tmp_path, ["a.mp4", "b.mp4"], lists, format="kinetics")
     assert [row["labels"] for row in rows] == [["golf"], ["high jump"]]
-
-
-def test_a_label_map_with_a_gap_is_refused(tmp_path: Path) -> None:
-    lists = {"validation": "a.mp4 0", "labels": '{"golf": 0, "high jump": 2}'}
-    with pytest.raises(UserError, match="k400_labels_list"):
-        manifest(tmp_path, ["a.mp4"], lists, format="kinetics")
 
 
 def test_replacements_apply_to_a_list_of_paths(tmp_path: Path) -> None:

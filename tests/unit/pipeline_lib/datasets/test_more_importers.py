@@ -104,8 +104,8 @@ def test_sports1m_is_multi_label(tmp_path: Path) -> None:
         ("0123456789_", ("track cycling",), ("validation",)),
     ]
     (tmp_path / "train.txt").write_text("http://www.youtube.com/watch?v=-aBcDeFgHiJ 7\n")
-    with pytest.raises(UserError, match=r"train\.txt:1: label 7"):
-        read_listing(DatasetConfig(format="sports1m", annotations=annotations))
+    listing = read_listing(DatasetConfig(format="sports1m", annotations=annotations))
+    assert listing.videos[0].reason == "unknown label: 7"
 
 
 @pytest.mark.media

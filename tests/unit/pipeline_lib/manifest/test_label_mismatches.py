@@ -128,7 +128,7 @@ def test_every_row_and_every_file_is_accounted_for() -> None:
     write_video(Path("k400", clip("train", "yoga")), seconds=5)
     write_video(Path("k400", clip("more", "yoga")))
     write_lines("more.csv", ["label,youtube_id,time_start,time_end", f"yoga,{youtube_id('more', 'yoga')},0,1"])
-    write_lines("names.txt", ["label", *CLASSES])
+    write_lines("names.txt", ["chess", *CLASSES])
     ids = [path.stem for path in Path("k400").rglob("*_000001.mp4")]
     write_lines("ids.txt", [*ids, "misspelled"])
 
@@ -137,7 +137,7 @@ def test_every_row_and_every_file_is_accounted_for() -> None:
         "unlisted_files": "unlisted.mp4",
         "durations": youtube_id("train", "yoga"),
         "no_subset": youtube_id("more", "yoga"),
-        "unused_classes": "label",
+        "unused_classes": "chess",
         "unknown_ids": "misspelled",
     }
     assert warnings.keys() == expected.keys()
@@ -207,7 +207,7 @@ def test_any_wrong_label_is_reported_if_the_path_names_the_class(numbers, layout
         ("001122", "120120", None, "class_folders"),
         ("001111", "001111", None, "shared_numbers"),
         ("001122", "001122", ["cat", "dog", "emu"], "class_list"),
-        ("001122", "001122", ["cat", "Cat", "yoga"], "spellings"),
+        ("001122", "001122", ["cat", "Cat", "yoga"], "annotations"),
     ],
 )
 def test_doubtful_class_numbers_are_reported(train: str, validation: str, names: list[str] | None, check: str) -> None:

@@ -1,0 +1,96 @@
+"""Find the video that a path in a user's table leads to, in the workflow and in ``fit`` alike."""
+
+import itertools
+import os
+from collections.abc import Iterator, Sequence
+from pathlib import Path, PurePosixPath, PureWindowsPath
+
+from pipeline_lib.config.data import DatasetConfig
+from pipeline_lib.datasets.annotation_files import annotation_paths, composed, raise_bad_rows
+from pipeline_lib.datasets.matching import FileIndex, class_spelling, video_stem
+from pipeline_lib.datasets.schema import ListedVideo
+from pipeline_lib.utils.platforms import normalize_path
+from pipeline_lib.utils.storage import as_path, is_remote
+
+
+def path_parts(name: str) -> list[str]:
+    """Split a path from any platform into its components, without its drive and without ``..``."""
+    path = PureWindowsPath(composed(name))
+    return [part for part in path.parts if part not in (path.anchor, "..")]
+
+
+def path_tails(name: str) -> Iterator[str]:
+    """Yield a path without none, one, two and so on of its leading folders."""
+    parts = path_parts(name)
+    return ("/".join(parts[first:]) for first in range(len(parts)))
+
+
+def is_from_elsewhere(name: str) -> bool:
+    """Return whether a path is absolute and leads nowhere, as after a project has been copied to another computer."""
+    return not is_remote(name) and bool(PureWindowsPath(name).anchor) and not Path(name).exists()
+
+
+def table_folders(dataset: DatasetConfig) -> list[str]:
+    """List the local folders that hold a dataset's tables of clips."""
+    paths = annotation_paths(dataset).values() if dataset.format == "table" else ()
+    return list(dict.fromkeys(path.parent.as_posix() for path in paths if not is_remote(path)))
+
+
+class TableIndex(FileIndex):
+    """An index in which a path is relative to its table, or lacks its leading folders if the videos have moved.
+
+    Args:
+        roots: The folders to search.
+        is_relocated: Whether the first root was given with ``--videos``. The path ``videos/day1/a.mp4`` then leads to
+            ``videos/day1/a.mp4``, ``day1/a.mp4`` or ``a.mp4`` in that folder, whichever exists first.
+        bases: The folders of the tables. A path that leads from one of them to an indexed file means that file.
+    """
+
+    def __init__(self, roots: Sequence[str], is_relocated: bool = False, bases: Sequence[str] = ()) -> None:
+        super().__init__(roots)
+        self.is_relocated = is_relocated
+        self.bases = bases
+
+    def is_exact(self, name: str, file: str) -> bool:
+        """Return whether a path leads to a file from a table or a root, possibly without its suffix."""
+        spellings = {os.path.normpath(spelling) for spelling in _spellings(file)}
+        return any(os.path.normpath(as_path(root) / name) in spellings for root in (*self.bases, *self.roots))
+
+    def relocated(self, name: str) -> str | None:
+        """Find a path beside its table or in the first root by dropping its leading folders, if those have moved."""
+        if not self.roots or name in self._paths or not (self.is_relocated or is_from_elsewhere(name)):
+            return None
+        folders = self.roots[:1] if self.is_relocated else [*self.bases, self.roots[0]]
+        for folder, tail in itertools.product(folders, path_tails(name)):
+            path = f"{folder.removesuffix('/')}/{tail}"
+            # Roots may overlap.
+            files = {file for file in self.ending_in([PurePosixPath(tail).name]) if path in _spellings(file)}
+            if len(files) == 1:
+                return files.pop()
+        return None
+
+    def find(self, name: str, labels: Sequence[str] = ()) -> str | None:
+        """Find a video as ``FileIndex.find`` does, unless it is ``relocated`` or its path leads to it from a table."""
+        files = (self._paths.get(normalize_path(f"{base}/{name}")) for base in self.bases)
+        return self.relocated(name) or next(filter(None, files), None) or super().find(name, labels)
+
+    def refuse_ambiguous(self, videos: Sequence[ListedVideo]) -> None:
+        """Raise ``UserError`` if a path is only the end of several files' paths, and the class does not decide."""
+        problems = []
+        for video in videos:
+            if not video.path:
+                continue
+            name = video.names[0]
+            files = self.ending_in(path_parts(name))
+            others = [file for file in files if file != video.path]
+            # A replacement is in another index.
+            if not others or video.path not in files or self.relocated(name) or self.is_exact(name, video.path):
+                continue
+            if class_spelling(Path(video.path).parent.name) not in map(class_spelling, video.labels):
+                problems.append(f"{name} matches both {video.path} and {others[0]}. Add its folder to the path.")
+        raise_bad_rows(problems)
+
+
+def _spellings(file: str) -> tuple[str, ...]:
+    folder, _, name = file.rpartition("/")
+    return file, composed(file), video_stem(file), f"{folder}/{composed(name)}"
