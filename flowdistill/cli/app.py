@@ -22,6 +22,7 @@ from flowdistill.cli import (
 from pipeline_lib import __version__
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.platforms import require_posix
+from pipeline_lib.utils.suggestions import forget_config
 
 app = common.App(add_completion=False, no_args_is_help=True, context_settings={"help_option_names": ["-h", "--help"]})
 
@@ -133,3 +134,5 @@ def run(words: list[str]) -> int:
             return error.exit_code
         path = getattr(getattr(error, "ctx", None), "command_path", "flowdistill")
         raise UserError(f"{error.format_message()} (see `{path} --help`)") from None
+    finally:
+        forget_config()

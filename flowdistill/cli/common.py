@@ -19,6 +19,7 @@ from pipeline_lib.utils.caches import PACKAGE
 from pipeline_lib.utils.cpu import cores
 from pipeline_lib.utils.errors import UserError, nearest
 from pipeline_lib.utils.platforms import check_not_in_use, check_path_length
+from pipeline_lib.utils.suggestions import remember_config, remember_output
 
 if TYPE_CHECKING:
     from flowdistill.inference.predictor import Predictor
@@ -92,6 +93,14 @@ def _flatten_groups(function: Callable[..., Any]) -> Callable[..., Any]:
     return command
 
 
+def _remember_options(project: Path | None, configfiles: Sequence[Path], settings: Sequence[str]) -> None:
+    """Make the commands that messages suggest select the same configuration."""
+    if project is None:
+        remember_config(configfiles, settings)
+    else:
+        remember_config([path.absolute() for path in configfiles], settings, project.absolute())
+
+
 @dataclass(kw_only=True)
 class ConfigOptions:
     """Options that select the configuration."""
@@ -107,6 +116,7 @@ class ConfigOptions:
 
         if self.project is None:
             refuse_workflow_in_run()
+        _remember_options(self.project, self.configfiles or (), self.settings or ())
         return load_plan(self.project, self.configfiles or (), settings=self.settings or ())
 
 
@@ -128,7 +138,10 @@ class ResultOptions(ConfigOptions):
         configured = self.plan.layout.root
         if self.project is not None and (not configured.is_dir() or CONFIGURATION_FILE.exists()):
             configured = self.project / configured
-        return Layout(self.root or configured)
+        root = self.root or configured
+        if self.root or self.project:
+            remember_output(root.absolute())
+        return Layout(root)
 
     @property
     def plan_of_results(self) -> "Plan":
@@ -347,6 +360,7 @@ def plan_experiment(
 
     copy = f"{name}_trial"
     top_level, qualified = split_settings(settings, copy)
+    _remember_options(project, configfiles, top_level)
     plan = load_plan(project, configfiles, settings=top_level)
     replicate = plan.replicate(name)
     plan.datasets_behind(name)

@@ -1,6 +1,5 @@
 """Run the workflow, estimate its cost, and print its results."""
 
-import argparse
 import logging
 import os
 import shlex
@@ -12,6 +11,7 @@ from typer import Argument, Context, Option
 
 from flowdistill.cli import common
 from pipeline_lib.utils.errors import UserError
+from pipeline_lib.utils.suggestions import suggest
 
 logger = logging.getLogger(__name__)
 
@@ -41,7 +41,12 @@ def run(
     from flowdistill.workflow.terminal import run_workflow
     from pipeline_lib.orchestration.load_config import find_project
     from pipeline_lib.orchestration.plan import load_plan
-    from pipeline_lib.orchestration.runtime.flags import combine_list_options, read_flags
+    from pipeline_lib.orchestration.runtime.flags import (
+        combine_list_options,
+        read_flags,
+        remember_config_options,
+        split_config_options,
+    )
 
     if {"-h", "--help"} & set(options or ()):
         print(context.get_help())
@@ -49,7 +54,7 @@ def run(
     if options and not options[0].startswith("-"):
         raise UserError(f"`run` takes one target, but got `{target}` and `{options[0]}`.")
 
-    parsed, changes, forwarded = _parse_snakemake_options(options or [])
+    parsed, changes, forwarded = split_config_options(options or [])
     files = [path.absolute() if parsed.directory else path for path in parsed.configfile]
     project = find_project().absolute()
     if parsed.directory:
@@ -67,6 +72,10 @@ def run(
         forwarded += ["--directory", str(Path.cwd())]
     if changes:
         forwarded += ["--config", *map("=".join, changes.items())]
+    remember_config_options(forwarded)
+    # The report of several selected experiments is named after them, but Snakemake knows it as `report`.
+    if "+" in target and target == plan.selected:
+        target = "report"
     status = run_workflow(project, [target], forwarded)
 
     target = plan.selected if target == "report" else target
@@ -79,23 +88,6 @@ def run(
             plan = load_plan(project, files, changes, requested=[target])
         print(f"\n{results_summary(plan.report(target), plan.layout)}")
     return status
-
-
-def _parse_snakemake_options(words: list[str]) -> tuple[argparse.Namespace, dict[str, str], list[str]]:
-    """Return the options that select the configuration, the values for ``--config``, and the remaining words."""
-    parser = argparse.ArgumentParser(add_help=False, allow_abbrev=False)
-    parser.add_argument("--configfile", "--configfiles", nargs="+", action="extend", default=[], type=Path)
-    parser.add_argument("--config", "-C", nargs="+", action="extend", default=[])
-    parser.add_argument("--set", action="append", default=[])
-    parser.add_argument("--directory", "-d", type=Path)
-    parsed, others = parser.parse_known_args(words)
-
-    # Snakemake keeps only the last value of a key, so all settings go into one.
-    settings = [word.removeprefix("set=") for word in parsed.config if word.startswith("set=")] + parsed.set
-    changes = dict(word.partition("=")[::2] for word in parsed.config)
-    if settings:
-        changes["set"] = " ".join(settings)
-    return parsed, changes, others
 
 
 def status(
@@ -117,6 +109,7 @@ def status(
     If you started that run in the current folder, its configuration is the default.
     """
     from pipeline_lib.orchestration.plan import load_plan
+    from pipeline_lib.orchestration.runtime.flags import split_config_options
     from pipeline_lib.orchestration.runtime.invocations import latest_workflow
     from pipeline_lib.orchestration.status import (
         invocation_paths,
@@ -134,7 +127,7 @@ def status(
         reruns = quick_reruns(config.plan_of_results)
         result = workflow_status(reruns, target_paths(reruns, target or "report"))
     else:
-        parsed, changes, _ = _parse_snakemake_options(record.arguments)
+        parsed, changes, _ = split_config_options(record.arguments)
         needs_run_settings = not (config.configfiles or config.settings) and bool(parsed.configfile or changes)
         if needs_run_settings and record.was_started_here:
             plan = load_plan(config.project, parsed.configfile, changes).in_layout(layout)
@@ -207,11 +200,13 @@ def estimate(
             "It uses the real length once the manifest has probed the videos."
         )
     if on_gpu and not hardware.cuda_graph:
-        print("Training is estimated in eager mode. `flowdistill doctor` tests whether hardware.cuda_graph is faster.")
+        print(
+            f"Training is estimated in eager mode. `{suggest('doctor')}` tests whether hardware.cuda_graph is faster."
+        )
     if on_gpu and measured["rates"]:
         print(f"GPU rates are those that `flowdistill doctor` measured with D3D and TV-L1 on {measured['gpu']}.")
     if on_gpu and bounds[0] != bounds[1]:
-        print("Ranges are calculated for an H100 and an A100. Run `flowdistill doctor` to measure your own GPU.")
+        print(f"Ranges are calculated for an H100 and an A100. Run `{suggest('doctor')}` to measure your own GPU.")
     if not on_gpu and hardware.device == "auto":
         print("No GPU was found, so this estimate is for CPUs. To estimate for GPUs, add --set hardware.device=cuda.")
 
@@ -242,7 +237,7 @@ def doctor(
     # A run on a login node must not replace the rates of a GPU node.
     if checks.device.type == "cuda":
         write_checked_json(plan.layout.speeds(), {"gpu": torch.cuda.get_device_name(), "rates": checks.rates})
-        print(f"\n`flowdistill estimate` now uses these rates ({plan.layout.speeds()}).")
+        print(f"\n`{suggest('estimate')}` now uses these rates ({plan.layout.speeds()}).")
     return status
 
 

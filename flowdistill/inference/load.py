@@ -34,6 +34,7 @@ from pipeline_lib.plugins import list_models, load_plugins
 from pipeline_lib.tasks.files import read_metrics
 from pipeline_lib.utils.device import choose_device
 from pipeline_lib.utils.errors import UserError
+from pipeline_lib.utils.suggestions import suggest
 
 
 def load_model(
@@ -219,10 +220,12 @@ def find_weights(layout: Layout, experiment: str, split: int, seed: int) -> Path
         # Each member is NAME/SPLIT-SEED.
         members = [str(layout.weights(*run.replace("-", "/").split("/"))) for run in metrics.get("members", [])]
         if members:
-            flag = " --average logits" if metrics.get("average") == "logits" else ""
+            options = [word for member in members for word in ("--weights", member)]
+            if metrics.get("average") == "logits":
+                options += ["--average", "logits"]
             raise UserError(
                 f"{experiment} is an ensemble and has no weights of its own. Average its members with "
-                f"`predict VIDEO --weights {' --weights '.join(members)}{flag}`."
+                f"`{suggest('predict', 'VIDEO', *options, with_config=False)}`."
             )
 
     folder = Path(experiment)
@@ -234,8 +237,8 @@ def find_weights(layout: Layout, experiment: str, split: int, seed: int) -> Path
             f"The trained experiments in {layout.root} are: {trained}."
         )
     raise UserError(
-        f"{path} is missing: {experiment} {split}-{seed} has not been trained. "
-        f"Trained experiments in {layout.root}: {trained}."
+        f"{path} is missing: {experiment} {split}-{seed} has not been trained in {layout.root}. If the workflow has "
+        f"another output folder, pass it as --root (root= in Python). Trained experiments in {layout.root}: {trained}."
     )
 
 

@@ -12,6 +12,7 @@ from pipeline_lib.orchestration.status import stale_warning
 from pipeline_lib.report.collect import collect
 from pipeline_lib.report.export import Rows, results_frame
 from pipeline_lib.utils.errors import UserError
+from pipeline_lib.utils.suggestions import forget_config, remember_config
 
 
 def load_target_results(
@@ -52,8 +53,12 @@ def load_target_results(
     plan = load_plan(None, configfiles, settings=settings)
     target = plan.report_name(target)
 
-    report = collect(plan.report(target), plan.layout.root)
-    warning = stale_warning(plan, target)
+    remember_config(map(Path, configfiles), settings)
+    try:
+        warning = stale_warning(plan, target)
+        report = collect(plan.report(target), plan.layout.root)
+    finally:
+        forget_config()
     if warning:
         warnings.warn(warning.removeprefix("warning: "), stacklevel=2)
     return results_frame(report, rows)

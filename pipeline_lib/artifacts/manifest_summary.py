@@ -8,6 +8,7 @@ from typing import Any
 from pipeline_lib.artifacts.checksums import corruption_named, read_checked_json
 from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.artifacts.tables import read_table
+from pipeline_lib.utils.suggestions import suggest
 
 
 @dataclass(frozen=True)
@@ -42,7 +43,7 @@ class ManifestSummary:
 
 def read_summary(path: Path) -> ManifestSummary:
     """Read ``manifests/{dataset}/summary.json`` and verify its checksum."""
-    hint = f"build the manifest of {path.parent.name} first, with `flowdistill run {path}`"
+    hint = f"build the manifest of {path.parent.name} first, with `{suggest('run', path)}`"
     content = read_checked_json(path, hint)
     with corruption_named(path, hint):
         names = {entry.name for entry in fields(ManifestSummary)}

@@ -16,7 +16,7 @@ from pipeline_lib.config.models import ModelConfig
 from pipeline_lib.config.objectives import Objective
 from pipeline_lib.config.paper_tables import PaperTable
 from pipeline_lib.config.proposals import Proposals
-from pipeline_lib.config.root import Hardware
+from pipeline_lib.config.root import SELECTED, Hardware
 from pipeline_lib.config.training import Recipe
 
 
@@ -233,6 +233,11 @@ class ReportSpec(Section):
     """Pairs of experiments to compare. If empty, each student is compared with its baselines."""
     notes: list[str] = []
     """Notes below the title, for example that the run is scaled down or the data is synthetic."""
+
+    @property
+    def target(self) -> str:
+        """The name that commands know it by. A selection such as ``first+second`` is the target ``report``."""
+        return SELECTED if "+" in self.name else self.name
 
     @property
     def pairs(self) -> list[tuple[str, str]]:

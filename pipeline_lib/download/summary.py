@@ -4,6 +4,7 @@ from pathlib import Path
 
 from pipeline_lib.artifacts.checksums import read_checked_json
 from pipeline_lib.config.download import Download
+from pipeline_lib.utils.suggestions import suggest
 
 
 def outcomes_file(name: str, download: Download) -> Path:
@@ -20,10 +21,10 @@ def describe_failures(name: str, summary_file: Path) -> str:
         return ""
     cause = max(summary["causes"], key=summary["causes"].__getitem__)
     count = f"{summary['failed']} of" if summary["done"] else "All"
+    retry = suggest("data", "download", name, "--retry-failed")
     return (
         f"{count} {summary['items']} items of the download `{name}` failed, so their videos are missing. Most common "
-        f"cause: {cause}. {summary_file} lists them. To retry them, run `flowdistill data download {name} "
-        "--retry-failed` with the same --configfile."
+        f"cause: {cause}. {summary_file} lists them. To retry them, run `{retry}`."
     )
 
 

@@ -44,6 +44,7 @@ from pipeline_lib.utils.platforms import relative_path
 from pipeline_lib.utils.storage import as_path
 
 LONGEST_NAME = 80
+_OTHER_FILE = "If another file defines it, pass that file with --configfile."
 SUBSETS = ("train", "validation")
 
 # A dataset needs at least this many videos times S² to get S shards. The value gives HMDB51 (6,766 videos) 64 shards.
@@ -220,7 +221,7 @@ class Plan:
             return self.targets[name]
         table = self.configuration.tables.get(name)
         if table is None:
-            raise UserError(f"There is no target `{name}`. {nearest(name, self.report_names)}")
+            raise UserError(f"There is no target `{name}`. {nearest(name, self.report_names)} {_OTHER_FILE}")
         missing = "; ".join(dict.fromkeys(row.not_yet for row in table.rows if row.not_yet)) or "it has no experiments"
         raise UserError(f"{name} ({table.source}) cannot be run yet: {missing}.")
 
@@ -271,7 +272,7 @@ class Plan:
         if experiment not in self.configuration.experiments:
             check_not_imported(experiment)
             valid = self.configuration.experiments
-            raise UserError(f"There is no experiment `{experiment}`. {nearest(experiment, valid)}")
+            raise UserError(f"There is no experiment `{experiment}`. {nearest(experiment, valid)} {_OTHER_FILE}")
         for replicate in self.replicates(experiment):
             if (split is None or replicate.split == int(split)) and (seed is None or replicate.seed == int(seed)):
                 with_sources([replicate])  # Raises if a source lacks this split.

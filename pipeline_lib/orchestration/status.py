@@ -26,6 +26,7 @@ from pipeline_lib.orchestration.runtime.invocations import ActiveInvocation, Inv
 from pipeline_lib.orchestration.runtime.slurm import job_states
 from pipeline_lib.utils.errors import UserError, counted, first_few
 from pipeline_lib.utils.platforms import user_name
+from pipeline_lib.utils.suggestions import suggest
 from pipeline_lib.utils.text import text_table
 
 State = Literal["failed", "running", "queued", "stale", "pending", "done"]
@@ -441,5 +442,6 @@ def stale_warning(plan: Plan, target: str) -> str:
     lines = first_few((f"{name}: {reason}" for name, reason in reasons.items()), 8, "\n  ")
     return (
         f"warning: These results are stale. They describe an earlier configuration, code or dataset:\n  {lines}\n"
-        f"To update them, run the target {target} again. `flowdistill status {target}` shows all of its stages."
+        f"To update them, run `{suggest('run', target)}`, with your --profile on a cluster.\n"
+        f"`{suggest('status', target)}` shows all stages."
     )

@@ -1,6 +1,7 @@
 """The report stage, which renders one self-contained HTML page from experiment artifacts.
 
-The page is reproducible byte for byte: it contains no dates, host names or random ids.
+The page is reproducible byte for byte: it contains no dates, host names or random ids. Only the commands that it
+suggests depend on the options of the invocation that wrote it.
 """
 
 import json
@@ -24,8 +25,9 @@ from pipeline_lib.artifacts.provenance import (
     write_page,
 )
 from pipeline_lib.artifacts.stage import Stage
+from pipeline_lib.artifacts.tables import read_table
 from pipeline_lib.config.job_specs import ReportSpec
-from pipeline_lib.config.registry import TASKS
+from pipeline_lib.config.registry import TASKS, plugin_modules, plugin_sources
 from pipeline_lib.config.stage_modules import REPORT
 from pipeline_lib.manifest.summarize import findings_html
 from pipeline_lib.metrics.intervals import MIN_REPLICATES
@@ -41,7 +43,8 @@ from pipeline_lib.report.plotting import image_url, svg
 from pipeline_lib.report.results import Result, group_by, load_presentation, swept_label
 from pipeline_lib.report.results_table import result_tables
 from pipeline_lib.report.training_inputs import TrainingInputs, training_inputs
-from pipeline_lib.tasks.files import NUM_NEIGHBORS
+from pipeline_lib.tasks.files import NUM_NEIGHBORS, PredictionsFile
+from pipeline_lib.utils.suggestions import suggest
 from pipeline_lib.utils.text import load_template
 
 DATA_FILES = ("page.html.j2", "base.html.j2", "page.css")
@@ -168,12 +171,31 @@ def _tiles(report: Report, inputs: Mapping[str, TrainingInputs]) -> list[Summary
     return tiles
 
 
+def _predict_command(report: Report, result: Result) -> str:
+    """Suggest running a result's first model on one of the videos that it was evaluated on."""
+    replicate = result.replicates[0]
+    manifest = read_table(report.layout.manifest(result.dataset), ["id", "path"]).to_pandas().set_index("id")
+    video = manifest["path"].get(PredictionsFile(replicate.predictions).ids[0], "VIDEO")
+
+    words = ["predict", video, "--experiment", result.name, "--root", report.layout.root]
+    if replicate.split != 1:
+        words += ["--split", str(replicate.split)]
+    if replicate.seed != 0:
+        words += ["--seed", str(replicate.seed)]
+    for source in plugin_sources(*plugin_modules("model", result.experiment.model or "")):
+        words += ["--plugin", source]
+    return suggest(*words, with_config=False)
+
+
 def _commands(report: Report) -> list[str]:
     """Suggest what to run next."""
-    commands = [f"flowdistill results {report.spec.name}", "flowdistill fit MY_VIDEOS -o run"]
+    target = report.spec.target
+    commands = [suggest("results", target)]
+    if report.results:
+        commands.append(suggest("results", target, "--output", "results.csv"))
     for result in report.headlines:
         if TASKS[result.task].has_logits and not result.experiment.members:
-            return [f"flowdistill predict VIDEO --experiment {result.name}", *commands]
+            return [_predict_command(report, result), *commands]
     return commands
 
 
@@ -237,6 +259,7 @@ def page(
         tiles=_tiles(report, inputs),
         training_inputs=inputs,
         commands=_commands(report),
+        suggest=suggest,
         papers=paper_views(report),
         tables=tables,
         legend=dict.fromkeys(column.description for table in tables for column in table.columns),

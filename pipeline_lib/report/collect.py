@@ -34,6 +34,7 @@ from pipeline_lib.report.results import (
 from pipeline_lib.tasks.files import read_metrics
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.safe_load import parse_json
+from pipeline_lib.utils.suggestions import suggest
 from pipeline_lib.video.shards import Shard
 
 TrainingLog: TypeAlias = dict[str, pd.Series]
@@ -277,6 +278,7 @@ def read_dataset(
 def collect(spec: ReportSpec, root: Path) -> Report:
     """Load a report's data from the output root. Raise ``UserError`` if an evaluation is missing."""
     layout = Layout(root)
+    _check_finished(spec, layout)
     experiments = [_as_evaluated(layout, experiment) for experiment in spec.experiments]
     spec = spec.model_copy(update={"experiments": experiments})
     report = Report(spec, layout)
@@ -292,6 +294,15 @@ def collect(spec: ReportSpec, root: Path) -> Report:
                 summary.findings = [finding.given(["multi_label"]) for finding in summary.findings]
             report.datasets[dataset] = summary
     return report
+
+
+def _check_finished(spec: ReportSpec, layout: Layout) -> None:
+    """Raise ``UserError`` with the command that finishes a target, if one of its evaluations is missing."""
+    for experiment in spec.experiments:
+        for split, seed, protocol in product(experiment.splits, experiment.seeds, experiment.protocols):
+            path = layout.metrics(experiment.name, split, seed, protocol)
+            if not path.exists():
+                raise UserError(f"{path} is missing. To compute it, run `{suggest('run', spec.target)}`.")
 
 
 def _as_evaluated(layout: Layout, experiment: ReportedExperiment) -> ReportedExperiment:

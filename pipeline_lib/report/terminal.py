@@ -7,6 +7,7 @@ from pipeline_lib.report.collect import collect
 from pipeline_lib.report.paper_tables.build import paper_text, paper_views
 from pipeline_lib.report.results_table import costs_text, differences_text, results_text
 from pipeline_lib.report.training_inputs import training_inputs_text
+from pipeline_lib.utils.suggestions import suggest
 
 
 def results_summary(spec: ReportSpec, layout: Layout, warning: str = "") -> str:
@@ -24,6 +25,8 @@ def results_summary(spec: ReportSpec, layout: Layout, warning: str = "") -> str:
         tables.insert(0, "The following results may be STALE: see the warning at the end.")
 
     page = layout.report(spec.name)
-    location = f"Report: {page}" if page.is_file() else f"Report: {page} (not yet written: `flowdistill run` writes it)"
+    location = f"Report: {page}"
+    if not page.is_file():
+        location += f" (not yet written; run `{suggest('run', spec.target)}`)"
     paragraphs = [*checks, training_inputs_text(report), *tables, costs_text(report), location, warning]
     return "\n\n".join(filter(None, paragraphs))

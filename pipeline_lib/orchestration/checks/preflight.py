@@ -35,6 +35,7 @@ from pipeline_lib.orchestration.runtime.profiles import gpus_by_rule
 from pipeline_lib.utils.caches import local_disk_folder, python_environment
 from pipeline_lib.utils.errors import UserError, first_few
 from pipeline_lib.utils.gpu import outdated_driver, visible_gpus
+from pipeline_lib.utils.suggestions import suggest
 from pipeline_lib.video.content import read_shard_list
 from pipeline_lib.video.flow_folders import check_recorded_flow
 
@@ -282,7 +283,8 @@ class Preflight:
                 yield (
                     f"{replicate.dataset} has no usable video in the {subsets[0]} subset of split {replicate.split}. "
                     f"Add such videos to the annotations and folders of {dataset_key}{alternative}. "
-                    f"`flowdistill data check {self.layout.manifest_folder(replicate.dataset)}` lists what is missing."
+                    f"`{suggest('data', 'check', self.layout.manifest_folder(replicate.dataset), with_config=False)}` "
+                    "lists what is missing."
                 )
                 return
 

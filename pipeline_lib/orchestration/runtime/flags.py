@@ -15,8 +15,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal
 
+from pipeline_lib.orchestration.load_config import of_snakemake
 from pipeline_lib.orchestration.runtime.profiles import find_profile_file, open_profile
 from pipeline_lib.utils.errors import UserError
+from pipeline_lib.utils.suggestions import remember_config
 
 USER_COMMAND = "FLOWDISTILL_COMMAND"
 """The environment variable with the command that messages suggest repeating, if it is not ``snakemake`` itself."""
@@ -293,6 +295,37 @@ def combine_list_options(words: Sequence[str]) -> list[str]:
             current = others
         current.append(word)
     return others + [word for values in lists.values() for word in values]
+
+
+def split_config_options(words: Sequence[str]) -> tuple[argparse.Namespace, dict[str, str], list[str]]:
+    """Return the options that select the configuration, the values for ``--config``, and the remaining words."""
+    parser = argparse.ArgumentParser(add_help=False, allow_abbrev=False)
+    parser.add_argument("--configfile", "--configfiles", nargs="+", action="extend", default=[], type=Path)
+    parser.add_argument("--config", "-C", nargs="*", action="extend", default=[])
+    parser.add_argument("--set", action="append", default=[])
+    parser.add_argument("--directory", "-d", type=Path)
+    parsed, others = parser.parse_known_args(words)
+
+    # Snakemake keeps only the last value of a key, so all settings go into one.
+    settings = [word.removeprefix("set=") for word in parsed.config if word.startswith("set=")] + parsed.set
+    changes = dict(word.partition("=")[::2] for word in parsed.config)
+    if settings:
+        changes["set"] = " ".join(settings)
+    return parsed, changes, others
+
+
+def remember_config_options(words: Sequence[str]) -> None:
+    """Make suggested commands repeat the configuration in Snakemake's options. Call it in the working folder."""
+    parsed, changes, _ = split_config_options(words)
+    values, settings = of_snakemake(changes)
+    settings = [*map("=".join, values.items()), *settings]
+    if parsed.directory is None:
+        remember_config(parsed.configfile, settings)
+        return
+
+    # Snakemake has read the files before it changed the folder, and only the shell knows the previous one.
+    users_folder = Path(os.environ.get("PWD", ""))
+    remember_config([users_folder / path for path in parsed.configfile], settings, Path.cwd())
 
 
 def command_with(command: Sequence[str], *options: str) -> str:

@@ -23,7 +23,7 @@ from pipeline_lib.orchestration.distill_targets import remember_presets
 from pipeline_lib.orchestration.plan import Plan, load_plan
 from pipeline_lib.orchestration.reruns import Reruns
 from pipeline_lib.orchestration.runtime import result_options
-from pipeline_lib.orchestration.runtime.flags import USER_COMMAND, command_with, read_flags
+from pipeline_lib.orchestration.runtime.flags import USER_COMMAND, command_with, read_flags, remember_config_options
 from pipeline_lib.orchestration.runtime.interrupts import INTERRUPTED, WATCHER, interrupt_after
 from pipeline_lib.orchestration.runtime.invocations import registered, workflow_record
 from pipeline_lib.orchestration.runtime.monitor import monitored, publish_plan
@@ -100,6 +100,7 @@ class Invocation:
         else:
             self.project = Path(snakefile).absolute().parent
             _check_folder_name("project", self.project)
+            remember_config_options(self.flags.words)
             self.plan = self._load_plan(self._requested_names())
             _check_folder_name("output", self.plan.layout.root)
         self.reruns = Reruns(self.plan, self.flags)

@@ -332,9 +332,9 @@ def test_an_unknown_name_in_a_path_gets_a_suggestion(planned: Any) -> None:
 
 def test_public_weights_used_as_an_experiment_name_get_a_usage_hint(planned: Any, tmp_path: Path) -> None:
     for name in ("torchvision/r2plus1d_18", "imported/mine"):
-        with pytest.raises(UserError, match=f"`predict VIDEO --weights {name}`"):
+        with pytest.raises(UserError, match=f"predict VIDEO --weights {name}`"):
             planned().replicate(name)
-        with pytest.raises(UserError, match=f"`predict VIDEO --weights {name}`"):
+        with pytest.raises(UserError, match=f"predict VIDEO --weights {name}`"):
             find_weights(Layout(tmp_path), name, 1, 0)
 
 

@@ -1,0 +1,64 @@
+"""Format the commands that reports and messages suggest, so that they can be pasted into a shell.
+
+A command finds the user's experiments and results only if it repeats their ``--configfile`` and ``--set``. Each entry
+point therefore stores these in an environment variable, which its jobs inherit, even on a cluster.
+"""
+
+import json
+import os
+import shlex
+from collections.abc import Iterable
+from pathlib import Path
+from typing import Any
+
+EXCLUDE_FROM_FINGERPRINT = True
+
+_VARIABLE = "FLOWDISTILL_CONFIG_OPTIONS"
+
+
+def _remembered() -> dict[str, Any]:
+    return json.loads(os.environ[_VARIABLE]) if _VARIABLE in os.environ else {"folder": None, "options": []}
+
+
+def remember_config(configfiles: Iterable[Path], settings: Iterable[str], folder: Path | None = None) -> None:
+    """Set the configuration that the suggestions of this process and its children refer to.
+
+    Args:
+        configfiles: The values of ``--configfile``.
+        settings: The ``KEY=VALUE`` overrides.
+        folder: The workflow's working folder, if it is not the user's. The files must then have absolute paths.
+    """
+    options = []
+    for path in configfiles:
+        options += ["--configfile", str(path)]
+    for setting in settings:
+        # This answers the question about one edit, and must not also answer it for the next.
+        if not setting.startswith("after_code_edit="):
+            options += ["--set", setting]
+    os.environ[_VARIABLE] = json.dumps({"folder": folder and str(folder), "options": options})
+
+
+def remember_output(root: Path) -> None:
+    """Override the output folder of the remembered configuration."""
+    config = _remembered()
+    setting = f"output={root}"
+    if setting not in config["options"]:
+        config["options"] += ["--set", setting]
+    os.environ[_VARIABLE] = json.dumps(config)
+
+
+def forget_config() -> None:
+    """Undo ``remember_config``."""
+    os.environ.pop(_VARIABLE, None)
+
+
+def suggest(*words: str | Path, with_config: bool = True) -> str:
+    """Return a quoted ``flowdistill`` command that runs in the workflow's working folder.
+
+    Args:
+        *words: The command and its arguments.
+        with_config: Whether the command reads the configuration, and so takes ``--configfile`` and ``--set``.
+    """
+    config = _remembered()
+    command = shlex.join(["flowdistill", *map(str, words), *(config["options"] if with_config else [])])
+    return f"cd {shlex.quote(config['folder'])} && {command}" if config["folder"] else command
