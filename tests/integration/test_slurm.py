@@ -265,6 +265,7 @@ def test_predict_runs_its_shards_as_jobs_and_survives_a_canceled_one(sources: Pr
     check_rows(pd.read_parquet(project.folder / "out.parquet"), expected)
 
 
+@pytest.mark.timeout(4000)
 def test_demo_d3d_shows_its_progress_summary_and_results_and_survives_an_edit(sources: Project, tmp_path: Path) -> None:
     project = sources.copy(tmp_path / "project")
     for _ in range(2):
@@ -304,7 +305,7 @@ def test_demo_d3d_shows_its_progress_summary_and_results_and_survives_an_edit(so
     assert "d3d_demo_transfer" in results and results.rstrip().endswith("output/report/demo_d3d.html")
     assert summary() == dict.fromkeys(before, "ok")
 
-    project.edit("pipeline_lib/training/trainer.py", "\nclass ", "\nUNUSED = 1\n\n\nclass ")
+    project.edit("pipeline_lib/training/trainer.py", "\n\n@dataclass", "\nUNUSED = 1\n\n\n@dataclass")
     assert summary()[teacher] == "stale"
     for options in (("--touch",), ()):
         outcome = slurm.succeed(project, "demo_d3d", options=options)
