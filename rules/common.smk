@@ -2,11 +2,12 @@
 
 `reads` and `writes` connect the rules by token files instead of by their results, and `pipeline_lib/artifacts/ledger.py`
 says why. If a result is up to date, `pipeline_lib/orchestration/reruns.py` requests a token that already exists.
-Otherwise it requests a new one, which makes Snakemake run the job. Tokens are marked `ancient`, so modification times
-never trigger a rerun.
+Otherwise it requests a new one, which makes Snakemake run the job. Existing tokens are marked `ancient`, so
+modification times never trigger a rerun.
 """
 
 import re
+from functools import cache
 from itertools import chain
 from pathlib import Path
 
@@ -47,6 +48,16 @@ wildcard_constraints:
 # Jobs
 
 
+@cache
+def as_input(path):
+    """Mark a file as `ancient`, unless it is missing when it is first requested.
+
+    The output of a pending job must not be ancient. It exists before Snakemake notices that a cluster job has ended,
+    and if a manifest finishes in between, Snakemake drops every job that has that output as an ancient input.
+    """
+    return ancient(path) if Path(path).exists() else path
+
+
 class RuleFiles:
     """Collect the patterns of one rule, and provide the functions that Snakemake calls for each of its jobs."""
 
@@ -71,7 +82,9 @@ class RuleFiles:
 
     @exit_on_user_error()
     def tokens(self, wildcards):
-        return RERUNS.inputs(self.name(wildcards), wildcards.token) if self.has_inputs(wildcards) else []
+        if not self.has_inputs(wildcards):
+            return []
+        return [as_input(path) for path in RERUNS.inputs(self.name(wildcards), wildcards.token)]
 
     @exit_on_user_error()
     def arguments(self, wildcards, threads):
@@ -89,7 +102,7 @@ def reads(**patterns):
     """
     files = RuleFiles.parsing
     files.inputs = patterns
-    return [files.manifests, ancient(files.tokens)]
+    return [files.manifests, files.tokens]
 
 
 def writes(*patterns):
@@ -146,14 +159,14 @@ def request(paths):
     def tokens(wildcards):
         requested = INVOCATION.request(paths(wildcards))
         # With an option such as --touch, no job may run. Snakemake would run a rule that has no input at all.
-        return [SCRATCH] if FLAGS.acts_on_results else requested
+        return [SCRATCH] if FLAGS.acts_on_results else [as_input(token) for token in requested]
 
     def reported_files(wildcards):
         if FLAGS.action != "report":
             return []
         return [report(str(path), category="Results") for path in paths(wildcards)]
 
-    return [manifests, ancient(tokens), reported_files]
+    return [manifests, tokens, reported_files]
 
 
 def check_target_data(name):

@@ -2,7 +2,8 @@
 
 Start with ``plan`` and ``replicate``, which the rules query. ``load_config`` merges the YAML files, ``jobs`` builds
 each job from its rule (``rule_files``), ``reruns`` decides whether it has to run, and ``runner`` runs it. ``checks``
-finds errors before the first job starts, and ``runtime`` manages the Snakemake process.
+finds errors before the first job starts, ``code_edits`` finds the work that an edit would waste, ``status`` tells the
+state of each job, and ``runtime`` manages the Snakemake process.
 
 A *replicate* is an experiment with one split and seed, and an *invocation* is one start of Snakemake.
 """

@@ -1,12 +1,15 @@
 """Test each row of the compatibility table in docs/snakemake.md with real Snakemake."""
 
 import csv
+import os
 import re
 import shlex
 import shutil
+import signal
 import subprocess
 import sys
 import zipfile
+from concurrent.futures import ThreadPoolExecutor
 from itertools import pairwise
 from pathlib import Path
 
@@ -31,6 +34,8 @@ from test_reruns import (
 )
 
 from pipeline_lib.artifacts.checksums import write_checked_json
+from pipeline_lib.artifacts.job_status import JobStatus, read_job_status
+from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.artifacts.ledger import sidecar_path
 from pipeline_lib.artifacts.provenance import read_record
 from pipeline_lib.artifacts.stage import read_sidecar
@@ -115,6 +120,34 @@ def test_a_graph_shows_the_dependencies_and_runs_nothing(sources: Project, optio
     assert edges >= set(pairwise(["manifest", "extract_frames", "extract_motion", "train_teacher", "distill"]))
     assert list(rules.values()).count("extract_frames") == num_shards
     assert not made(sources)
+
+
+@pytest.mark.slow
+def test_a_job_that_ends_together_with_a_manifest_does_not_cut_the_run_short(sources: Project, tmp_path: Path) -> None:
+    project = sources.copy(tmp_path / "project")
+    options = ("--set-threads", "manifest=1", "generate_videos=1")
+    layout = Layout(project.output)
+    videos, manifest = "media/synthetic_transfer/synthetic.json", "manifests/synthetic/summary.json"
+
+    def pause(name: str) -> JobStatus:
+        wait_for(lambda: read_job_status(layout, name), 300)
+        status = read_job_status(layout, name)
+        os.kill(status.pid, signal.SIGSTOP)
+        return status
+
+    log = tmp_path / "run.log"
+    with log.open("w") as output, project.start("demo/frames", options=options, output=output) as run:
+        with ThreadPoolExecutor() as pool:
+            videos_job, manifest_job = pool.map(pause, (videos, manifest))
+        # As on a cluster, the token exists before Snakemake learns that its job has ended.
+        layout.token(videos, videos_job.token).touch()
+        os.kill(manifest_job.pid, signal.SIGCONT)
+        try:
+            wait_for(lambda: "Updating checkpoint dependencies" in log.read_text(), 300)
+        finally:
+            os.kill(videos_job.pid, signal.SIGCONT)
+        assert run.wait(600) == 0
+    assert {FRAMES, "output/frames/synthetic_transfer/short64_native"} <= made(project)
 
 
 # Looking at the results

@@ -1,5 +1,6 @@
 """Manage one invocation of Snakemake, from its command line to its exit.
 
 Start with ``lifecycle``, which the Snakefile calls. Before the first job starts, ``invocations`` refuses conflicts with
-other invocations, and ``snapshot`` freezes the code.
+other invocations, and ``snapshot`` freezes the code. ``monitor`` then reports the jobs' progress. ``flags`` reads
+Snakemake's options, and ``result_options`` applies those such as ``--summary`` to the real results.
 """

@@ -270,7 +270,7 @@ class Invocation:
 
     def _check_plan(self) -> None:
         """Say why the planned jobs run, and warn about their problems."""
-        publish_plan(self.reruns.planned_jobs())
+        self._publish_plan()
         # A dry run ends with the reasons instead.
         reasons = "" if self.flags.is_dry_run else self.reruns.explain()
         if reasons:
@@ -281,6 +281,10 @@ class Invocation:
         # Unless this is a dry run, `start` makes the first check. It is repeated here after each manifest.
         if self.flags.is_dry_run or self._preflight.has_run:
             self._preflight.check()
+
+    def _publish_plan(self) -> None:
+        planned = self.reruns.planned_jobs()
+        publish_plan({name: planned[name] for name in self.reruns.in_order(planned)})
 
     def _results(self) -> str:
         """Format the results of the requested targets that are up to date."""
@@ -363,7 +367,7 @@ class Invocation:
         # `flowdistill run` monitors the jobs itself.
         if WATCHER not in os.environ:
             self._registration.enter_context(monitored(snapshot / "status", log_message, not self.flags.is_quiet))
-            publish_plan(self.reruns.planned_jobs())
+            self._publish_plan()
 
     def _clean_up(self) -> None:
         self._registration.close()

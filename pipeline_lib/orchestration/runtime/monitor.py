@@ -18,7 +18,7 @@ import psutil
 from pipeline_lib.artifacts.atomic import write_bytes
 from pipeline_lib.artifacts.job_status import STATUS_FOLDER, JobStatus, format_duration, read_status, time_left
 from pipeline_lib.artifacts.layout import WEIGHTS
-from pipeline_lib.utils.errors import UserError, counted
+from pipeline_lib.utils.errors import UserError, counted, first_few
 
 _PLAN_FILE = "plan"
 _POLL_SECONDS = 1.0
@@ -136,7 +136,7 @@ class Monitor:
         if seconds is not None:
             text += f", about {format_duration(seconds)} left"
             if unmeasured:
-                text += f", then {', '.join(unmeasured)}"
+                text += f", then {first_few(unmeasured, 3, ', ')}"
         return text
 
     def log_progress(self) -> None:
@@ -152,7 +152,8 @@ class Monitor:
         if len(running) > _MAX_RUNNING_LINES:
             lines.append(f"{'running':10} {counted(len(running) - _MAX_RUNNING_LINES, 'more job')}")
         if self.rules:
-            lines.append(f"{'overall':10} {self.overall()}")
+            waiting = "" if running else ", waiting for the next job to start"
+            lines.append(f"{'overall':10} {self.overall()}{waiting}")
         if lines:
             self._log("\n".join(lines))
 
