@@ -127,17 +127,14 @@ class Monitor:
                 self._log(f"warning: {status.job}: {message}")
 
     def overall(self) -> str:
-        """Format the job count and the remaining time, as in ``3/9 jobs, about 0:02:10 left, then distill``.
-
-        The rules after "then" have no timing yet, so the estimate leaves them out.
-        """
+        """Format the job count and the remaining time, as in ``3/9 jobs, about 0:02:10 left``."""
         text = f"{self.num_finished}/{self.num_jobs} jobs"
         seconds, unmeasured = time_left(self.rules, self.statuses, self._num_parallel)
-        if seconds is not None:
-            text += f", about {format_duration(seconds)} left"
-            if unmeasured:
-                text += f", then {first_few(unmeasured, 3, ', ')}"
-        return text
+        if seconds is None:
+            return text
+        if unmeasured:
+            return f"{text}, at least {format_duration(seconds)} left (not counting {first_few(unmeasured, 2, ', ')})"
+        return f"{text}, about {format_duration(seconds)} left"
 
     def log_progress(self) -> None:
         """Print a line for each running job and one for the whole invocation, unless it is too early to do so again."""
@@ -152,8 +149,7 @@ class Monitor:
         if len(running) > _MAX_RUNNING_LINES:
             lines.append(f"{'running':10} {counted(len(running) - _MAX_RUNNING_LINES, 'more job')}")
         if self.rules:
-            waiting = "" if running else ", waiting for the next job to start"
-            lines.append(f"{'overall':10} {self.overall()}{waiting}")
+            lines.append(f"{'overall':10} {self.overall()}{'' if running else '; no job is running at the moment'}")
         if lines:
             self._log("\n".join(lines))
 
