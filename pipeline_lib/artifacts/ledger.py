@@ -17,8 +17,9 @@ import logging
 import shutil
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
 from contextvars import ContextVar
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass, field, replace
 from functools import lru_cache
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -46,6 +47,12 @@ CONTENT = "content"
 """The digest of what an artifact holds. A manifest also has one for each shard and each subset."""
 EVERYTHING = "everything"
 """A digest that also changes with the key, for readers that show or copy an artifact's provenance."""
+LINEAGE = "lineage"
+"""A digest of how a shard is computed, which stays the same when videos are added to it or removed from it.
+
+A training depends on the lineage of its shards and on the manifest's entries for its own videos, and not on the content
+of the shards. That content also changes with the validation videos, and with the rounding of another GPU or ffmpeg.
+"""
 
 
 class Input(NamedTuple):
@@ -94,6 +101,11 @@ class Job:
         """Whether the job writes frames or flow, which can be deleted once all jobs that read them have finished."""
         return self.name.startswith(("frames/", "motion/"))
 
+    @property
+    def is_shard(self) -> bool:
+        """Whether the job processes the videos of one shard, each independently of the others."""
+        return self.is_intermediate or self.name.startswith("proposals/")
+
 
 @dataclass
 class State:
@@ -103,7 +115,7 @@ class State:
         token: The ``done-…`` file of the current result.
         description: The parameters, code and input digests of the current result. Its digest is the job's key.
         results: For each finished key, the result's provenance ``digest``, the content digests of its ``parts``, its
-            ``files`` and its video ``counts``.
+            ``files`` and its video ``counts``. A shard also has the digest of its ``settings``.
     """
 
     token: str = ""
@@ -114,6 +126,21 @@ class State:
     def parts(self) -> dict[str, str]:
         """Content digests of the current result."""
         return dict(self.results.get(digest(self.description), {}).get("parts", {}))
+
+    def lineage(self, settings: str) -> str | None:
+        """Return the lineage of the shard that was computed with these settings, or None if there has been none."""
+        current = self.results.get(digest(self.description), {})
+        results = (result for result in (current, *self.results.values()) if result.get("settings") == settings)
+        return next((result["parts"][LINEAGE] for result in results), None)
+
+    def as_successor(self, key: str, result: dict[str, Any]) -> dict[str, Any]:
+        """Return the entry for a new shard, with the digests that it takes over from the earlier ones."""
+        previous = self.results.get(key)
+        if previous is not None:
+            # A recomputed shard can differ by rounding on a different GPU or ffmpeg, which must not rerun its readers.
+            return result | {"parts": previous["parts"]} if previous["counts"] == result["counts"] else result
+        lineage = self.lineage(result["settings"]) or result["settings"]
+        return result | {"parts": result["parts"] | {LINEAGE: lineage}}
 
 
 def read_state(layout: Layout, name: str) -> State:
@@ -167,6 +194,11 @@ def describe(job: Job, code: Mapping[str, Any], state: State, parts: Callable[[s
         recorded = state.description.get("inputs", {}).get(label)
         inputs[label] = _file_digest(path, change_time_ns(path, path.stat())) if path.is_file() else recorded
     return {"parameters": job.parameters, "code": code, "inputs": inputs}
+
+
+def describe_settings(job: Job, code: Mapping[str, Any], state: State) -> dict[str, Any]:
+    """Collect the part of a job's key that no other job affects: its parameters, code and external files."""
+    return describe(replace(job, inputs=()), code, state, lambda _: {})
 
 
 VERSIONS = ".versions"
@@ -278,9 +310,44 @@ def find_shared(store: Layout, name: str, description: dict[str, Any]) -> Shared
     return None
 
 
-CLAIMANT: ContextVar[dict[str, Any] | None] = ContextVar("claimant", default=None)
-"""The description of the running training. ``claim`` stores it, so that a plan can tell whether it would resume."""
+class RunningJob(NamedTuple):
+    """The job of the workflow that this process runs.
+
+    Attributes:
+        layout: The output root.
+        job: The job.
+        description: The output of ``describe``, whose digest is the job's key.
+        version: The provenance digest that the artifact must get, if the key already determines it.
+    """
+
+    layout: Layout
+    job: Job
+    description: dict[str, Any]
+    version: str | None
+
+
+RUNNING: ContextVar[RunningJob | None] = ContextVar("running", default=None)
 CLAIMANT_FILE = "job.json"
+"""Holds the description of the training that owns the checkpoints, so that a plan can tell whether it would resume."""
+
+
+def version_of_key(layout: Layout, job: Job, description: dict[str, Any]) -> str | None:
+    """Return the provenance digest of the result or the checkpoints that an earlier job with this key has left."""
+    if job.stage in UNVERSIONED:
+        return None
+    artifact = layout.root / job.name
+    key = digest(description)
+    version: str | None = read_state(layout, job.name).results.get(key, {}).get("digest")
+    if version and (current_digest(artifact) == version or is_stored(artifact, version)):
+        return version
+
+    checkpoints = artifact.with_name("checkpoints")
+    for folder in (checkpoints, *artifact.parent.glob(f"{VERSIONS}/{checkpoints.name}/*")):
+        with suppress(UserError, OSError, UnicodeDecodeError):
+            version = (folder / "digest").read_text(encoding="utf-8")
+            if version.isalnum() and digest(read_checked_json(folder / CLAIMANT_FILE)) == key:
+                return version
+    return None
 
 
 def claim(folder: Path, digest: str) -> None:
@@ -300,9 +367,9 @@ def claim(folder: Path, digest: str) -> None:
             f"is kept in {version_folder(folder, current)}"
         )
     _move(version_folder(folder, digest), folder)
-    description = CLAIMANT.get()
-    if description is not None:
-        write_checked_json(folder / CLAIMANT_FILE, description)
+    running = RUNNING.get()
+    if running is not None and running.job.stage == "train":
+        write_checked_json(folder / CLAIMANT_FILE, running.description)
     write_bytes(marker, digest.encode())
 
 
@@ -358,22 +425,25 @@ def record_result(
         state = read_state(layout, job.name)
         content = artifact_digest(artifact)
         parts = {CONTENT: content, EVERYTHING: digest([key, content]), **extra_parts}
+        version = current_digest(artifact)
+        files = [name for name in files if (artifact.parent / name).exists()]
         counts = require_record(artifact).get("counts")
-        previous = state.results.get(key)
-        if job.is_intermediate and previous and previous["counts"] == counts and not is_forced:
-            # A recomputed shard can differ by rounding on a different GPU or ffmpeg, which must not rerun training.
-            parts = previous["parts"]
+        result: dict[str, Any] = {"digest": version, "parts": parts, "files": files, "counts": counts}
+        if job.is_shard:
+            result["settings"] = digest(describe_settings(job, description["code"], state))
+            # A shard starts a new lineage if the same key gives a different result, on purpose or with other videos.
+            parts[LINEAGE] = digest([result["settings"], content])
+            if not is_forced or state.results[key]["parts"][CONTENT] == content:
+                result = state.as_successor(key, result)
         if is_forced:
             release(artifact, is_replaced=True)
 
         # Other keys may have led to the result that this one has just replaced.
-        version = current_digest(artifact)
-        for other_key, result in list(state.results.items()):
-            is_replaced = result["digest"] == version and result["parts"][CONTENT] != parts[CONTENT]
+        for other_key, other in list(state.results.items()):
+            is_replaced = other["digest"] == version and other["parts"][CONTENT] != result["parts"][CONTENT]
             if is_replaced or job.stage in UNVERSIONED:
                 del state.results[other_key]
-        files = [name for name in files if (artifact.parent / name).exists()]
-        state.results[key] = {"digest": version, "parts": parts, "files": files, "counts": counts}
+        state.results[key] = result
         write_state(layout, job.name, state, description)
 
 
@@ -426,10 +496,7 @@ def link_shared(layout: Layout, store: Layout, name: str, description: dict[str,
                 write_bytes(sidecar_path(artifact), sidecar_path(shared.path).read_bytes())
 
         state = read_state(layout, name)
-        previous = state.results.get(key)
-        # As in `record_result`, a copy that differs only by rounding from a deleted shard must not rerun training.
-        is_equivalent = previous is not None and previous["counts"] == shared.result["counts"]
-        state.results[key] = shared.result | ({"parts": state.results[key]["parts"]} if is_equivalent else {})
+        state.results[key] = state.as_successor(key, shared.result)
         write_state(layout, name, state, description)
     logger.info(f"{artifact} is linked to {shared.path}")
     return True

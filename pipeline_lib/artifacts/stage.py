@@ -13,7 +13,14 @@ from typing import Any, Self, TypeAlias
 from pipeline_lib.artifacts.checksums import file_digest, read_checked_json, write_checked_json
 from pipeline_lib.artifacts.code_choices import code_in_key
 from pipeline_lib.artifacts.layout import Layout
-from pipeline_lib.artifacts.ledger import UNVERSIONED, activate, check_replaceable, current_digest, sidecar_path
+from pipeline_lib.artifacts.ledger import (
+    RUNNING,
+    UNVERSIONED,
+    activate,
+    check_replaceable,
+    current_digest,
+    sidecar_path,
+)
 from pipeline_lib.artifacts.locks import artifact_lock
 from pipeline_lib.artifacts.provenance import Record, make_record, with_equivalent_code
 from pipeline_lib.utils.errors import UserError
@@ -120,6 +127,11 @@ class Stage(ExitStack):
         name = self._layout and self._layout.key(self.output)
         if self._layout and name:
             self.record = with_equivalent_code(self.record, code_in_key(self._layout, name, self.record["code"]))
+
+        # In the workflow, the job's key decides. The inputs may differ from those of the first attempt by rounding.
+        running = RUNNING.get()
+        if running is not None and running.version and running.layout.root / running.job.name == self.output:
+            self.record["digest"] = running.version
         return self.record
 
     def reuse(

@@ -1,6 +1,7 @@
 """A model's name and options, and whether one model can be initialized from another."""
 
 from collections.abc import Iterable
+from pathlib import Path
 from typing import Any
 
 from pydantic_core import to_jsonable_python
@@ -34,6 +35,17 @@ class ModelConfig(Section):
         """The registered options with ``options`` applied. Raises ``UserError`` if they are invalid."""
         entry = NETWORKS[self.name]
         return parsed(entry.options_model, entry.options | self.options, "model.options")
+
+
+def local_files(model: str) -> list[Path]:
+    """List the files of a model that is given as a folder; none for a name on the Hub."""
+    return sorted(path for path in Path(model).expanduser().glob("*") if path.suffix in (".json", ".safetensors"))
+
+
+def backbone_files(model: ModelConfig) -> dict[str, Path]:
+    """Return the files that a model reads from a local folder, by their labels in a training's key and provenance."""
+    paths = local_files(model.options["backbone"]) if model.name == "hub" else []
+    return {f"backbone/{path.name}": path for path in paths}
 
 
 def _differences(source: NetworkOptions, target: NetworkOptions, names: Iterable[str]) -> list[str]:

@@ -47,9 +47,9 @@ def run_and_record(
         return 0
 
     is_forced = asks_to_force and ledger.begin_forced(layout, job, description)
+    version = None if is_forced else ledger.version_of_key(layout, job, description)
     context = copy_context()
-    if job.stage == "train":
-        context.run(ledger.CLAIMANT.set, description)
+    context.run(ledger.RUNNING.set, ledger.RunningJob(layout, job, description, version))
     status = context.run(run)
     if status != 0:
         return status

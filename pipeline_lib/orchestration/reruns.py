@@ -40,7 +40,8 @@ class Decision:
         description: The values that are hashed into the job's key, or None if the inputs are not known yet.
         result: The ledger's entry for that key, or None if the job has to run first.
         reason: Why an existing result is not used.
-        is_shared: Whether ``restore`` links the result from the shared store.
+        is_shared: Whether ``restore`` or ``lazy`` links the result from the shared store.
+        lineage: The lineage that a shard keeps, if it has to run but its settings have not changed.
     """
 
     action: Literal["done", "restore", "run", "lazy"]
@@ -49,6 +50,19 @@ class Decision:
     result: dict[str, Any] | None = None
     reason: str = ""
     is_shared: bool = False
+    lineage: str | None = None
+
+    @property
+    def is_restored(self) -> bool:
+        """Whether the rule ``restore`` provides the artifact, if it is requested."""
+        return self.action == "restore" or (self.action == "lazy" and self.is_shared)
+
+    @property
+    def parts(self) -> dict[str, str]:
+        """The digests of the result that are known before any job runs."""
+        if self.result is not None:
+            return dict(self.result["parts"])
+        return {ledger.LINEAGE: self.lineage} if self.lineage else {}
 
 
 def differences(old: Mapping[str, Any], new: Mapping[str, Any]) -> Iterator[str]:
@@ -153,13 +167,17 @@ class Reruns:
     def decide(self, name: str) -> Decision:
         """Decide whether an artifact is up to date, can be restored, or has to be computed."""
         if name not in self._decisions:
-            decision = self._prefer_shared(self.job(name), self._decide(self.job(name)))
+            job = self.job(name)
+            decision = self._prefer_shared(job, self._decide(job))
             if self.is_forced(name):
                 # The result of a forced job is unknown, so the downstream jobs are scheduled too.
                 decision = replace(decision, action="run", result=None, reason="forced")
-            elif decision.action == "restore" and self.flags.until and self.rule(name) in self.flags.until:
+            elif decision.is_restored and self.flags.until and self.rule(name) in self.flags.until:
                 # With --until, Snakemake would drop the `restore` rule. The regular job can restore the result too.
                 decision = replace(decision, action="run")
+            elif job.is_shard and decision.result is None and decision.state.results:
+                settings = ledger.describe_settings(job, self.code_in_key(job.name), decision.state)
+                decision = replace(decision, lineage=decision.state.lineage(digest(settings)))
             self._decisions[name] = decision
         return self._decisions[name]
 
@@ -182,7 +200,10 @@ class Reruns:
         shared = decision.description and ledger.find_shared(self.shared_store, job.name, decision.description)
         if not shared:
             return decision
-        return replace(decision, action="restore", result=decision.result or shared.result, reason="", is_shared=True)
+        if decision.action == "lazy":
+            return replace(decision, is_shared=True)
+        result = decision.result or decision.state.as_successor(digest(decision.description), shared.result)
+        return replace(decision, action="restore", result=result, reason="", is_shared=True)
 
     def unshared_reasons(self) -> dict[str, str]:
         """Say for each folder of shards that is about to be computed why the shared store cannot provide it."""
@@ -219,19 +240,23 @@ class Reruns:
     def settings(self, name: str) -> dict[str, Any]:
         """Return the part of a job's key that is known before any job runs: its parameters, code and external files."""
         job = self.job(name)
-        return describe(replace(job, inputs=()), self.code_in_key(job.name), self.decide(name).state, lambda _: {})
+        return ledger.describe_settings(job, self.code_in_key(job.name), self.decide(name).state)
+
+    def _is_known(self, source: ledger.Input) -> bool:
+        """Return whether the digest of an input is known before any job runs."""
+        decisions = map(self.decide, source.names)
+        return all(decision.result is not None or source.part in decision.parts for decision in decisions)
 
     def _decide(self, job: Job) -> Decision:
         state = read_state(self.layout, job.name)
         code = self.code_in_key(job.name)
-        results = {name: self.decide(name).result for name in self.upstream(job.name)}
-        if None in results.values():
+        if not all(self._is_known(source) for source in job.inputs):
             # If the inputs turn out to be unchanged, the job will start, find its result up to date, and exit.
             if not state.description or job.stage in ("evaluate", "retrieve", "features"):
                 return Decision("run", state)
             new_description = state.description | {"parameters": job.parameters, "code": code}
             return Decision("run", state, reason=describe_changes(state.description, new_description))
-        description = describe(job, code, state, lambda name: (results[name] or {})["parts"])
+        description = describe(job, code, state, lambda name: self.decide(name).parts)
         result = state.results.get(digest(description))
         if result is None:
             reason = describe_changes(state.description, description) if state.token else ""
@@ -258,8 +283,8 @@ class Reruns:
         decision = self.decide(name)
         if decision.action == "done" and name not in self._built:
             return str(self.layout.token(name, decision.state.token))
-        if name not in self.scheduled or decision.action == "restore":
-            kind = "restore" if decision.action == "restore" else "run"
+        if name not in self.scheduled or decision.is_restored:
+            kind = "restore" if decision.is_restored else "run"
             if self.is_forced(name):
                 kind = "force"
             self.scheduled[name] = self.layout.token(
@@ -320,16 +345,14 @@ class Reruns:
         """Map each artifact that will be computed or restored to the name of its rule."""
         planned = {}
         for name in reversed(self.closure(self.requested)):
-            action = self.decide(name).action
-            if action == "restore":
-                planned[name] = "restore"
-            elif action == "run" or (action == "lazy" and name in self._wanted):
-                planned[name] = self.rule(name)
+            decision = self.decide(name)
+            if decision.action in ("run", "restore") or (decision.action == "lazy" and name in self._wanted):
+                planned[name] = "restore" if decision.is_restored else self.rule(name)
         return planned
 
     def _repairs(self, names: Iterable[str]) -> list[str]:
         """Find upstream artifacts that must be restored or recreated even though no pending job requests them."""
-        return [name for name in self.pending(names) if self.decide(name).result is not None]
+        return [name for name in self.pending(names) if self.decide(name).parts]
 
     def pending(self, names: Iterable[str]) -> list[str]:
         """List the artifacts and dependencies that are not up to date. Deleted shards count only if requested."""

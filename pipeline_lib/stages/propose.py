@@ -9,7 +9,8 @@ from pydantic import Json
 from pipeline_lib.config import stage_modules
 from pipeline_lib.config.base import non_default
 from pipeline_lib.config.job_specs import ProposalsSpec
-from pipeline_lib.config.proposals import BoxFile, TorchvisionDetector
+from pipeline_lib.config.models import local_files
+from pipeline_lib.config.proposals import BoxFile, HubDetector, TorchvisionDetector
 from pipeline_lib.config.root import Config
 from pipeline_lib.stages import JobPlan
 
@@ -26,16 +27,18 @@ def plan_job(jobs: "Jobs", wildcards: Mapping[str, str]) -> JobPlan:
     """Plan a shard of proposals. A file of boxes or weights counts by its content, and not by its path."""
     name = wildcards["proposals"]
     proposals = jobs.config.proposals[name]
-    file = None
+    files = {}
     if isinstance(proposals, BoxFile):
-        file = Path(proposals.path).expanduser()
-    elif isinstance(proposals, TorchvisionDetector):
-        file = proposals.weights_file
+        files[f"proposals.{name}"] = Path(proposals.path).expanduser()
+    elif isinstance(proposals, TorchvisionDetector) and proposals.weights_file:
+        files[f"proposals.{name}"] = proposals.weights_file
+    elif isinstance(proposals, HubDetector):
+        files = {f"detector/{path.name}": path for path in local_files(proposals.model)}
     return JobPlan(
         non_default(proposals, {"path"}),
         {"spec": jobs.plan.proposals(wildcards["dataset"], wildcards["frame_format"], name)},
         modules=stage_modules.proposal_modules(proposals),
-        files={} if file is None else {f"proposals.{name}": str(file)},
+        files={label: str(path) for label, path in files.items()},
         rule=rule_of(jobs.config, name),
     )
 

@@ -7,9 +7,11 @@ from typing import TYPE_CHECKING, Any, Literal
 
 from pydantic import Json, PositiveInt
 
+from pipeline_lib.artifacts.ledger import LINEAGE
 from pipeline_lib.config import stage_modules
 from pipeline_lib.config.experiments import IMPORTED
 from pipeline_lib.config.job_specs import TrainingSpec
+from pipeline_lib.config.models import backbone_files
 from pipeline_lib.config.root import Tracker
 from pipeline_lib.stages import JobPlan
 
@@ -18,9 +20,7 @@ if TYPE_CHECKING:
 
 
 def plan_job(jobs: "Jobs", wildcards: Mapping[str, str]) -> JobPlan:
-    """Plan a training, which depends only on those subsets of the manifest that it reads."""
-    from pipeline_lib.models.pretrained.hub import local_files
-
+    """Plan a training, which depends only on the videos that it reads, and on how their shards are computed."""
     replicate = jobs.replicate(wildcards)
     spec = replicate.training
     subsets = [*spec.subsets, "validation"] if spec.recipe.val_every else spec.subsets
@@ -40,15 +40,16 @@ def plan_job(jobs: "Jobs", wildcards: Mapping[str, str]) -> JobPlan:
         "runtime_options": spec.recipe.runtime_options,
         "tracker": jobs.plan.configuration.tracker,
     }
-    backbone = local_files(spec.model.options["backbone"]) if spec.model.name == "hub" else []
+    parts = {name: [LINEAGE] for name in ("frames", "motion", "strength", "proposals")}
+    parts["manifest"] = [f"{subset} videos of split {spec.split}" for subset in subsets]
     return JobPlan(
         spec.identity,
         options,
         lookups,
         unused=[] if spec.objective.needs_strength else ["strength"],
-        parts={"manifest": [f"{subset} videos of split {spec.split}" for subset in subsets]},
+        parts=parts,
         modules=stage_modules.training_modules(spec),
-        files={f"backbone/{path.name}": str(path) for path in backbone},
+        files={label: str(path) for label, path in backbone_files(spec.model).items()},
         rule=spec.stage,
     )
 

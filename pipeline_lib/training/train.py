@@ -23,6 +23,7 @@ from torch import nn
 from torch.utils.checkpoint import checkpoint
 
 from pipeline_lib.artifacts.atomic import write_bytes, write_json
+from pipeline_lib.artifacts.checksums import file_digest
 from pipeline_lib.artifacts.layout import SPECIFICATION, TENSORBOARD, TRAINING_LOG, WEIGHTS, Layout
 from pipeline_lib.artifacts.ledger import claim
 from pipeline_lib.artifacts.manifest_summary import read_summary
@@ -37,6 +38,7 @@ from pipeline_lib.artifacts.stage import Stage
 from pipeline_lib.config.experiments import RANDOM
 from pipeline_lib.config.inference import InferenceConfig
 from pipeline_lib.config.job_specs import TrainingSpec
+from pipeline_lib.config.models import backbone_files
 from pipeline_lib.config.registry import streams
 from pipeline_lib.config.root import Hardware
 from pipeline_lib.config.stage_modules import is_capturable, training_modules
@@ -305,7 +307,9 @@ def _build_trainer(
         validation = Validation(validation_index, recipe, task, spec.modality, plan.micro_batch, ranks, workers)
 
     # Set up checkpointing and logging.
-    checkpoints = Checkpoints(output / "checkpoints", stage.record["digest"], recipe.keep_checkpoints)
+    # Only rank 0 has looked up the job in the ledger.
+    version = ranks.broadcast_object(stage.record["digest"])
+    checkpoints = Checkpoints(output / "checkpoints", version, recipe.keep_checkpoints)
     if ranks.is_main:
         claim(checkpoints.folder, checkpoints.digest)
     ranks.barrier()
@@ -415,7 +419,7 @@ def _reuse_weights(
 ) -> bool:
     """Set the training's provenance, and return whether matching weights already exist."""
     parameters = spec.identity | {name: index.digest for name, index in indexes.items()}
-    inputs = {}
+    inputs: dict[Path | str, str] = {label: file_digest(path) for label, path in backbone_files(spec.model).items()}
     paths = [teacher_path(spec, layout), *start_paths(spec, layout).values(), *further_starts(spec, layout).values()]
     for path in filter(None, paths):
         if not path.is_file():

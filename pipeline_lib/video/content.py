@@ -19,7 +19,7 @@ from typing import Any, NamedTuple
 
 from pipeline_lib.artifacts.atomic import write_bytes
 from pipeline_lib.artifacts.checksums import CHECKSUM, digest, file_digest, read_checked_json
-from pipeline_lib.artifacts.layout import MANIFEST, SHARD_LISTS, SUMMARY
+from pipeline_lib.artifacts.layout import BOXES, KEYFRAMES, MANIFEST, SHARD_LISTS, SUMMARY
 from pipeline_lib.artifacts.manifest_summary import read_summary
 from pipeline_lib.artifacts.tables import read_table
 from pipeline_lib.utils.platforms import change_time_ns
@@ -51,25 +51,41 @@ def flow_images_digest(videos: Sequence[Mapping[str, Any]]) -> str:
     return digest({video["id"]: video["flow_digest"] for video in videos if "flow_digest" in video})
 
 
+def _list_digests(videos: Sequence[Mapping[str, Any]]) -> dict[str, str]:
+    """Digest each aspect of a list of videos that a shard can depend on."""
+    content = videos_digest(videos)
+    return {
+        "videos": content,
+        "training videos": digest([content, eval_only(videos)]),
+        "flow images": flow_images_digest(videos),
+    }
+
+
 def manifest_digests(folder: Path) -> dict[str, str]:
     """Digest the parts of a manifest that jobs depend on: the videos of each shard, and those of each subset."""
     summary = read_summary(folder / SUMMARY)
-    digests = {}
-    for path in (folder / SHARD_LISTS).glob("*.json"):
-        videos = read_shard_list(path)
-        digests[f"videos of {path.stem}"] = videos_digest(videos)
-        digests[f"training videos of {path.stem}"] = digest([videos_digest(videos), eval_only(videos)])
-        digests[f"flow images of {path.stem}"] = flow_images_digest(videos)
+    ids = {}
+    contents: dict[str, list[Any]] = {}
+    tables = (KEYFRAMES, BOXES) if summary.keyframes else ()
+    annotations = [row for table in tables for row in read_table(folder / table).to_pylist()]
     for column, subsets in summary.subsets.items():
-        table = read_table(folder / MANIFEST, ["id", "labels", "status", column]).to_pydict()
-        rows = list(zip(*table.values(), strict=True))
+        columns = read_table(folder / MANIFEST, ["id", "labels", "status", column]).to_pydict()
+        rows = list(zip(*columns.values(), strict=True))
         for subset in subsets:
-            # Boxes and events are stored in separate tables, which only the digest of the whole manifest covers.
-            content = summary.digest if summary.keyframes else [r for r in rows if r[-1] == subset]
-            digests[f"{subset} videos of split {column.removeprefix('subset_')}"] = digest(
-                [summary.classes, content, summary.is_flip_safe]
-            )
-    return digests
+            name = f"{subset} videos of split {column.removeprefix('subset_')}"
+            labels = {id: names for id, names, status, part in rows if (status, part) == ("accepted", subset)}
+            ids[name] = set(labels)
+            boxes = [row for row in annotations if row["id"] in labels]
+            contents[name] = [digest([summary.classes, summary.is_flip_safe, labels, boxes])]
+
+    digests = {}
+    for path in sorted((folder / SHARD_LISTS).glob("*.json")):
+        videos = read_shard_list(path)
+        digests |= {f"{part} of {path.stem}": value for part, value in _list_digests(videos).items()}
+        # A training does not depend on the content of its shards, so a subset covers all that its videos put into them.
+        for name, content in contents.items():
+            content.append(_list_digests([video for video in videos if video["id"] in ids[name]]))
+    return digests | {name: digest(content) for name, content in contents.items()}
 
 
 def write_shard_list(path: Path, dataset: str, shard: str, videos: Sequence[Mapping[str, Any]]) -> None:

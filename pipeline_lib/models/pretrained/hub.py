@@ -113,11 +113,6 @@ def cached(model: str) -> Path | None:
     return None if folder is None or _missing_file(folder) else folder
 
 
-def local_files(model: str) -> list[Path]:
-    """List the files of a model that is given as a folder; none for a name on the Hub."""
-    return sorted(path for path in Path(model).expanduser().glob("*") if path.suffix in (".json", ".safetensors"))
-
-
 def _is_path(model: str) -> bool:
     return Path(model).expanduser().exists() or not re.fullmatch(r"\w[^/]*/[^/@]+(@.+)?", model)
 

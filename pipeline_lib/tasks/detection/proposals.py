@@ -19,7 +19,8 @@ from pipeline_lib.artifacts.provenance import artifact_digest, distribution_vers
 from pipeline_lib.artifacts.stage import Stage
 from pipeline_lib.artifacts.tables import read_table, write_table
 from pipeline_lib.config.job_specs import ProposalsSpec
-from pipeline_lib.config.proposals import BoxFile, JitteredBoxes, PersonDetector
+from pipeline_lib.config.models import local_files
+from pipeline_lib.config.proposals import BoxFile, HubDetector, JitteredBoxes, PersonDetector
 from pipeline_lib.config.registry import EXCLUDED
 from pipeline_lib.config.stage_modules import proposal_modules
 from pipeline_lib.loading.sampling import frame_of
@@ -152,6 +153,8 @@ def propose(spec: ProposalsSpec, frames: Path, manifest: Path, output: Path) -> 
         if isinstance(settings, PersonDetector):
             detector = load_detector(settings, spec.device)
             inputs["weights"] = detector.digest
+        if isinstance(settings, HubDetector):
+            inputs |= {f"detector/{path.name}": file_digest(path) for path in local_files(settings.model)}
         if stage.reuse(parameters, inputs, distribution_versions(["numpy", "pandas", "simplejpeg"])):
             return {}
 

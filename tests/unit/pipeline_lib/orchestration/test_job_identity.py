@@ -1,0 +1,290 @@
+"""Test that a training is repeated exactly if something that it reads has changed, and never because of rounding."""
+
+import copy
+import shutil
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+from documents import merge
+from hypothesis import Phase, given, settings
+from hypothesis import strategies as st
+from ledger_entries import decide, update
+from safetensors.numpy import load_file, save_file
+from tiny_backbones import tiny_backbone
+
+from flowdistill.__main__ import main
+from pipeline_lib.artifacts import ledger
+from pipeline_lib.artifacts.checksums import digest, write_checked_json
+from pipeline_lib.artifacts.layout import Layout
+from pipeline_lib.artifacts.provenance import artifact_digest
+from pipeline_lib.artifacts.stage import Stage
+from pipeline_lib.motion import extract
+from pipeline_lib.orchestration.plan import Plan, load_plan
+from pipeline_lib.orchestration.reruns import Reruns
+from pipeline_lib.orchestration.runtime.flags import Flags
+from pipeline_lib.stages import train
+from pipeline_lib.training.trainer import Trainer
+
+SETTINGS = {
+    "frame_formats": {"short64_native": {"short_side": 32}},
+    "motions": {"mine": {"method": "farneback", "bound": 8.0}},
+    "recipes": {
+        "mine": {
+            "schedule": {"name": "step", "lr": 0.01, "milestones": [1], "gamma": 0.1},
+            "source": "A test",
+            "optimizer": {"name": "sgd"},
+            "steps": 2,
+            "global_batch_size": 2,
+            "precise_bn_batches": 0,
+            "sampling": {"num_frames": 8, "crop": 32, "short_side": [32, 32]},
+            "save_every": 1,
+        }
+    },
+    "experiments": {
+        "teacher_demo": {
+            "dataset": "mine",
+            "motion": "mine",
+            "recipe": "mine",
+            "model": {"options": {"depth_multiplier": 0.0625}},
+        }
+    },
+}
+ROWS = {f"{subset}{index}": ("ab"[index % 2], subset) for subset in ("train", "validation") for index in range(4)}
+
+
+class Lab:
+    """A dataset of uncompressed videos, and a flow teacher that is trained on it."""
+
+    def __init__(self, repository: Path, folder: Path) -> None:
+        self.repository = repository
+        self.folder = folder
+        (folder / "videos").mkdir()
+        for seed, name in enumerate([*ROWS, "new"]):
+            self.film(name, seed)
+        self.write_list(ROWS)
+
+    def film(self, name: str, seed: int) -> None:
+        texture = np.random.default_rng(seed).integers(0, 256, (48, 32), np.uint8)
+        frames = [b"FRAME\n" + np.roll(texture, shift, axis=1).tobytes() for shift in range(10)]
+        header = b"YUV4MPEG2 W32 H32 F25:1 Ip A1:1 C420jpeg\n"
+        (self.folder / "videos" / f"{name}.mp4").write_bytes(header + b"".join(frames))
+
+    def write_list(self, rows: dict[str, tuple[str, str]]) -> None:
+        lines = [f"{name}.mp4,{label},{subset}\n" for name, (label, subset) in rows.items()]
+        (self.folder / "list.csv").write_text("".join(["path,label,subset\n", *lines]))
+
+    def plan(self, *edits: dict[str, Any]) -> Plan:
+        dataset = {
+            "format": "table",
+            "annotations": {"train": str(self.folder / "list.csv")},
+            "videos": [str(self.folder / "videos")],
+            "num_shards": 2,
+            "horizontal_flip": "forbidden",
+        }
+        changes = copy.deepcopy(SETTINGS) | {"output": str(self.folder / "output"), "datasets": {"mine": dataset}}
+        for edit in edits:
+            merge(changes, copy.deepcopy(edit))
+        return load_plan(self.repository, changes=changes, requested=["teacher_demo"])
+
+
+@pytest.fixture
+def lab(repository: Path, tmp_path: Path) -> Lab:
+    return Lab(repository, tmp_path)
+
+
+def delete_intermediates(plan: Plan) -> None:
+    for folder in ("frames", "motion"):
+        shutil.rmtree(plan.layout.root / folder)
+
+
+def round_differently(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Flip the last bit of the flow, as another GPU might."""
+    encode = extract.encode_image
+    monkeypatch.setattr(extract, "encode_image", lambda image, quality: encode(image ^ 1, quality))
+
+
+def flow_contents(plan: Plan) -> set[str]:
+    return set(map(artifact_digest, plan.layout.root.glob("motion/*/*/*/*.h5")))
+
+
+@pytest.mark.slow
+def test_flow_that_is_rounded_differently_keeps_a_finished_training(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
+    plan = lab.plan()
+    replicate = plan.replicate("teacher_demo")
+    name = plan.layout.key(replicate.weights)
+    update(plan, replicate.weights)
+    weights = replicate.weights.read_bytes()
+    flow = flow_contents(plan)
+
+    delete_intermediates(plan)
+    round_differently(monkeypatch)
+    lab.write_list(ROWS | {"new": ("a", "validation")})
+    assert name not in update(plan, *replicate.metrics)
+    assert len(flow_contents(plan) - flow) == 2
+    assert not Reruns(plan).pending([name])
+
+    # Snakemake also starts the job if it cannot know the inputs in advance, for example after an edit to a teacher.
+    assert main(Reruns(plan).arguments(name, "run-test", 1)) == 0
+    assert replicate.weights.read_bytes() == weights
+
+    # The training does follow its own videos, and flow that is recomputed on purpose.
+    lab.film("train0", seed=100)
+    assert name in update(plan, replicate.weights)
+    assert replicate.weights.read_bytes() != weights
+    weights = replicate.weights.read_bytes()
+    monkeypatch.undo()
+    update(plan, replicate.weights, flags=Flags(forced=frozenset({"extract_motion_on_cpu"})))
+    assert replicate.weights.read_bytes() != weights
+
+
+@pytest.mark.slow
+def test_flow_that_is_rounded_differently_keeps_the_checkpoints(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
+    plan = lab.plan()
+    weights = plan.replicate("teacher_demo").weights
+    steps = []
+
+    def fail_at_the_end(trainer: Trainer) -> None:
+        raise KeyboardInterrupt
+
+    with monkeypatch.context() as patch, pytest.raises((KeyboardInterrupt, AssertionError)):
+        patch.setattr(Trainer, "final_network", fail_at_the_end)
+        update(plan, weights)
+
+    delete_intermediates(plan)
+    round_differently(monkeypatch)
+    run = Trainer.run
+    monkeypatch.setattr(Trainer, "run", lambda trainer: steps.append(trainer.step) or run(trainer))
+    update(plan, weights)
+    assert steps[0] > 0 and weights.is_file()
+
+
+@pytest.mark.slow
+def test_deleted_shards_are_linked_from_a_shared_store_only_when_they_are_needed(lab: Lab) -> None:
+    owner = lab.plan({"output": str(lab.folder / "store")})
+    update(owner, *owner.replicate("teacher_demo").training_shards)
+    plan = lab.plan({"shared_store": str(owner.layout.root)})
+    replicate = plan.replicate("teacher_demo")
+    update(plan, replicate.weights)
+
+    delete_intermediates(plan)
+    assert not Reruns(plan).pending([plan.layout.key(replicate.weights)])
+    assert not update(plan, replicate.weights)
+
+    reruns = Reruns(plan)
+    reruns.request(replicate.metrics)
+    assert sorted(reruns.planned_jobs().values()) == ["evaluate_run", *["restore"] * 4]
+    update(plan, *replicate.metrics)
+    assert all(path.is_symlink() for path in replicate.training_shards)
+
+
+def recipe(**values: Any) -> dict[str, Any]:
+    return {"recipes": {"mine": values}}
+
+
+def experiment(**values: Any) -> dict[str, Any]:
+    return {"experiments": {"teacher_demo": values}}
+
+
+EDITS = [
+    recipe(steps=3),
+    recipe(schedule={"lr": 0.02}),
+    recipe(log_every=7),
+    recipe(save_every=2),
+    recipe(val_every=1),
+    recipe(val_every=1, final_weights="best"),
+    recipe(sampling={"num_frames": 9}),
+    experiment(description="Other words"),
+    experiment(model={"options": {"depth_multiplier": 0.125}}),
+    experiment(objective={"name": "classification", "label_smoothing": 0.1}),
+    {"hardware": {"num_threads": 1}},
+    {"motions": {"mine": {"bound": 4.0}}},
+    {"frame_formats": {"short64_native": {"jpeg_quality": 70}}},
+    {"datasets": {"mine": {"horizontal_flip": "allowed"}}},
+]
+LISTS = [
+    {},
+    {"new": ("a", "validation")},
+    {"new": ("a", "train")},
+    {"train0": ("b", "train")},
+    {"validation0": ("b", "validation")},
+    {"validation0": ("a", "train")},
+]
+
+
+def training_identities(plan: Plan, experiment: str) -> tuple[str, str]:
+    """Return a training's key in the ledger, and the digest that the trainer computes when it runs on its own."""
+    replicate = plan.replicate(experiment)
+    update(plan, *replicate.training_shards)
+    digests = []
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(Stage, "reuse", lambda stage, *record: not digests.append(stage.describe(*record)["digest"]))
+        train.run(replicate.training, plan.layout.root, replicate.folder)
+    description = decide(plan, replicate.weights).description
+    assert description is not None
+    return digest(description), digests[0]
+
+
+@pytest.mark.slow
+def test_the_key_and_the_provenance_of_a_training_change_together(lab: Lab) -> None:
+    pairs = {training_identities(lab.plan(), "teacher_demo")}
+    pairs |= {training_identities(lab.plan(edit), "teacher_demo") for edit in EDITS}
+
+    @settings(max_examples=20, deadline=None, phases=[Phase.generate])
+    @given(st.lists(st.sampled_from(EDITS), max_size=2), st.sampled_from(LISTS))
+    def check(edits: list[dict[str, Any]], rows: dict[str, tuple[str, str]]) -> None:
+        lab.write_list(ROWS | rows)
+        pairs.add(training_identities(lab.plan(*edits), "teacher_demo"))
+        keys, versions = zip(*pairs, strict=True)
+        assert len(set(keys)) == len(set(versions)) == len(pairs)
+
+    check()
+    assert len(pairs) > 10
+
+    # Every key of a shard has led to a provenance of its own, so no shard was wrongly taken as up to date.
+    layout = lab.plan().layout
+    for path in lab.plan().replicate("teacher_demo").training_shards:
+        versions = [result["digest"] for result in ledger.read_state(layout, layout.key(path)).results.values()]
+        assert len(set(versions)) == len(versions) > 1
+
+
+@pytest.mark.slow
+def test_the_files_of_a_local_backbone_are_in_the_key_and_in_the_provenance(lab: Lab) -> None:
+    folder = lab.folder / "backbone"
+    model = {"name": "hub", "options": {"backbone": tiny_backbone("vit", folder)}}
+    entry = {"description": "A test", "stage": "train_baseline", "dataset": "mine", "frame_format": "short64_native"}
+    entry |= {"model": model, "recipe": "mine", "objective": {"name": "classification"}, "protocols": ["two_clips"]}
+    plan = lab.plan({"experiments": {"mine": entry}})
+    before = training_identities(plan, "mine")
+
+    tensors = load_file(folder / "model.safetensors")
+    save_file({name: tensor + 1 for name, tensor in tensors.items()}, folder / "model.safetensors")
+    assert not set(before) & set(training_identities(plan, "mine"))
+
+
+# The ledger alone
+
+
+def record(layout: Layout, videos: str, quality: int, content: str, is_forced: bool = False) -> str:
+    """Record a shard with this content for the given videos and settings, and return its lineage."""
+    job = ledger.Job("frames/mine/small/000.json", "extract_frames", [], {"quality": quality})
+    description = {"parameters": job.parameters, "code": {}, "inputs": {"videos": videos}}
+    provenance = {"digest": digest(description), "content": content}
+    write_checked_json(layout.root / job.name, {"provenance": provenance})
+    ledger.record_result(layout, job, description, [], {}, is_forced)
+    return ledger.read_state(layout, job.name).parts[ledger.LINEAGE]
+
+
+def test_a_lineage_changes_with_the_settings_or_on_purpose_but_not_with_the_videos(tmp_path: Path) -> None:
+    layout = Layout(tmp_path)
+    first = record(layout, "ab", 90, "original")
+    assert record(layout, "ab", 90, "rounded differently") == first
+    assert record(layout, "abc", 90, "with another video") == first
+    assert record(layout, "abc", 90, "with another video", is_forced=True) == first
+    assert record(layout, "abc", 70, "with another video") != first
+    assert record(layout, "abcd", 90, "with two more videos") == first
+
+    forced = record(layout, "abcd", 90, "after an upgrade", is_forced=True)
+    assert forced != first
+    assert record(layout, "abcde", 90, "with three more videos") == forced
