@@ -21,7 +21,7 @@ import hashlib
 import json
 import os
 import sys
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import cache
 from pathlib import Path
@@ -38,6 +38,7 @@ EXCLUDE_FROM_FINGERPRINT = True
 LOCK = "stages.lock"
 
 # A module (or a package, in ``__init__``) that sets this name to True is left out of the sources of every stage.
+# No frames, tensors or tables may pass through such a module.
 MARK = "EXCLUDE_FROM_FINGERPRINT"
 
 # Marks an entry module that belongs to a plug-in instead of this package.
@@ -47,8 +48,8 @@ _STAGES = "pipeline_lib.stages"
 
 # Every stage imports the config modules, so each of their top-level definitions counts as a source of its own
 # (``module:name``). Otherwise an edit to an objective's config would extract all frames again. In a stage's module, the
-# same separates ``run`` from the planning.
-_SPLIT_PREFIXES = ("pipeline_lib.config.", f"{_STAGES}.")
+# same separates ``run`` from the planning. Flow extraction uses ``video.content`` only to read a list of videos.
+_SPLIT_PREFIXES = ("pipeline_lib.config.", f"{_STAGES}.", "pipeline_lib.video.content")
 _HASH_LENGTH = 16
 
 
@@ -191,6 +192,18 @@ def plugin_hashes(module: str) -> dict[str, str]:
     return {name: value[:_HASH_LENGTH] for name, value in hashes.items()}
 
 
+def job_hashes(stage: str, modules: Sequence[str]) -> dict[str, str]:
+    """Hash all sources of a job: its stage's ``run``, its entry modules and plug-ins, and everything that they use."""
+    entries = [module for module in modules if not module.startswith(PLUGIN_PREFIX)]
+    if module_file(f"{_STAGES}.{stage}"):
+        entries.append(f"{_STAGES}.{stage}:run")
+    hashes = source_hashes(entries)
+    for module in modules:
+        if module.startswith(PLUGIN_PREFIX):
+            hashes |= plugin_hashes(module.removeprefix(PLUGIN_PREFIX))
+    return hashes
+
+
 def _lock_files() -> list[Path]:
     """List the lock of each package. The workflow also runs without the application."""
     paths = (PACKAGE.with_name(name) / LOCK for name in PACKAGE_NAMES)
@@ -232,14 +245,7 @@ def code_identity(stage: str, modules: Iterable[str], parameters: Mapping[str, A
     """
     lock = read_lock()
     modules = tuple(modules)
-    entries = [module for module in modules if not module.startswith(PLUGIN_PREFIX)]
-    if module_file(f"{_STAGES}.{stage}"):
-        entries.append(f"{_STAGES}.{stage}:run")
-    hashes = source_hashes(entries)
-    for module in modules:
-        if module.startswith(PLUGIN_PREFIX):
-            hashes |= plugin_hashes(module.removeprefix(PLUGIN_PREFIX))
-    edits = {name: value for name, value in hashes.items() if lock["sources"].get(name) != value}
+    edits = {name: value for name, value in job_hashes(stage, modules).items() if lock["sources"].get(name) != value}
 
     version = 0
     for name, number in lock["versions"].items():

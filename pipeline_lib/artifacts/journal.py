@@ -22,8 +22,6 @@ from pipeline_lib.artifacts.atomic import named_faults, unshare, write_bytes
 from pipeline_lib.artifacts.checksums import canonical_json, corruption_named
 from pipeline_lib.artifacts.ledger import claim
 
-EXCLUDE_FROM_FINGERPRINT = True
-
 FIRST_BLOCK_BYTES = 2048
 """Size of the metadata block at the start of an HDF5 file. The first dataset's values follow it."""
 

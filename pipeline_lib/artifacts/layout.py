@@ -1,4 +1,4 @@
-"""Define the paths of all artifacts. Other modules get paths from here and never build them by hand."""
+"""Locate the artifacts of the built-in stages. The rules declare the same paths, and a test compares the two."""
 
 from dataclasses import dataclass
 from pathlib import Path
@@ -31,6 +31,11 @@ COMPANIONS = {
     SCORES: (METRICS, PREDICTIONS),
 }
 """The files that are written with an artifact, and belong to the same version."""
+
+
+def provenance_beside(path: Path) -> Path:
+    """Return the file that holds the provenance of an artifact that does not embed it, such as a CSV file or a plot."""
+    return path.with_name(f"{path.name}.provenance.json")
 
 
 def shard_names(num_shards: int) -> list[str]:
@@ -103,7 +108,7 @@ class Layout:
     def provenance_file(self, path: Path) -> Path | None:
         """Return the artifact that stores the provenance of ``path``; None if it has its own, or none."""
         folder, *parts = (self.key(path) or "").split("/")
-        if folder not in _PROVENANCE_FILES or path.name in _RECORDED:
+        if folder not in _PROVENANCE_FILES or path.name in _RECORDED or provenance_beside(path).is_file():
             return None
         name = _PROVENANCE_FILES[folder]
         num_subfolders = min(_DEPTHS[folder]) - 1

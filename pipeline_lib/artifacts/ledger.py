@@ -32,7 +32,7 @@ from pipeline_lib.artifacts.checksums import (
     read_checked_json,
     write_checked_json,
 )
-from pipeline_lib.artifacts.layout import COMPANIONS, Layout, shard_names
+from pipeline_lib.artifacts.layout import COMPANIONS, Layout, provenance_beside, shard_names
 from pipeline_lib.artifacts.locks import artifact_lock
 from pipeline_lib.artifacts.provenance import artifact_digest, read_record, require_record
 from pipeline_lib.utils.errors import UserError
@@ -86,6 +86,7 @@ class Job:
         inputs: The artifacts of other jobs that this job reads.
         files: The paths of external input files, such as annotations, by label.
         plugins: The plug-ins to load first. Only those in ``modules`` affect the result.
+        other_outputs: The further files that the rule declares, as glob patterns below the output root.
     """
 
     name: str
@@ -95,6 +96,7 @@ class Job:
     inputs: tuple[Input, ...] = ()
     files: Mapping[str, str] = field(default_factory=dict)
     plugins: tuple[str, ...] = ()
+    other_outputs: Sequence[str] = ()
 
     @property
     def is_intermediate(self) -> bool:
@@ -216,7 +218,8 @@ def sidecar_path(artifact: Path) -> Path:
 
 def files_of(artifact: Path) -> list[Path]:
     """Return the artifact, then the files that belong to the same version."""
-    return [artifact, sidecar_path(artifact), *map(artifact.with_name, COMPANIONS.get(artifact.name, ()))]
+    companions = map(artifact.with_name, COMPANIONS.get(artifact.name, ()))
+    return [artifact, provenance_beside(artifact), sidecar_path(artifact), *companions]
 
 
 def version_folder(artifact: Path, digest: str) -> Path:

@@ -24,16 +24,16 @@ from pipeline_lib.artifacts.checksums import (
     corruption_named,
     digest,
     file_digest,
+    read_checked_json,
     unreadable,
     with_checksum,
     without_checksum,
 )
 from pipeline_lib.artifacts.fingerprint import code_identity
+from pipeline_lib.artifacts.layout import provenance_beside
 from pipeline_lib.utils.caches import PACKAGE
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.safe_load import parse_json
-
-EXCLUDE_FROM_FINGERPRINT = True
 
 # The largest JSON header that the safetensors format allows.
 MAX_HEADER_BYTES = 100_000_000
@@ -224,6 +224,9 @@ def _embedded_record(path: Path) -> Any:
 
 def require_record(path: Path) -> Record:
     """Read an artifact's provenance, empty if it has none. Raise if the file is missing or corrupt."""
+    if provenance_beside(path).is_file():
+        path.stat()
+        return read_checked_json(provenance_beside(path))
     if path.suffix not in (".h5", ".parquet", ".json", ".html", ".safetensors"):
         return {}
     path.stat()

@@ -1,18 +1,21 @@
 """Manage the steps that all stages share: lock the output, reuse a matching result, and keep superseded results."""
 
 import logging
+import shutil
 import socket
 import sys
 import time
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import ExitStack
 from datetime import UTC, datetime
+from functools import wraps
 from pathlib import Path
 from typing import Any, Self, TypeAlias
 
-from pipeline_lib.artifacts.checksums import file_digest, read_checked_json, write_checked_json
+from pipeline_lib.artifacts.atomic import publish
+from pipeline_lib.artifacts.checksums import digest, file_digest, read_checked_json, write_checked_json
 from pipeline_lib.artifacts.code_choices import code_in_key
-from pipeline_lib.artifacts.layout import Layout
+from pipeline_lib.artifacts.layout import Layout, provenance_beside
 from pipeline_lib.artifacts.ledger import (
     RUNNING,
     UNVERSIONED,
@@ -22,7 +25,7 @@ from pipeline_lib.artifacts.ledger import (
     sidecar_path,
 )
 from pipeline_lib.artifacts.locks import artifact_lock
-from pipeline_lib.artifacts.provenance import Record, make_record, with_equivalent_code
+from pipeline_lib.artifacts.provenance import Record, artifact_digest, make_record, with_equivalent_code
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.platforms import user_id, user_name
 
@@ -148,12 +151,12 @@ class Stage(ExitStack):
         Returns:
             Whether there is such a result. If not, the caller computes it.
         """
-        digest = self.describe(parameters, inputs, versions, extra_inputs)["digest"]
+        version = self.describe(parameters, inputs, versions, extra_inputs)["digest"]
         if not self._exclusive:
             return False
         if self.name not in UNVERSIONED:
-            activate(self.output, digest)
-        if current_digest(self.output) == digest and all(path.is_file() for path in self.others):
+            activate(self.output, version)
+        if current_digest(self.output) == version and all(path.is_file() for path in self.others):
             logger.info(f"{self.output} is up to date")
             return True
         self.begin()
@@ -194,3 +197,52 @@ class Stage(ExitStack):
                 "outside": self._outside,
             },
         )
+
+
+def recorded(run: Callable[..., None]) -> Callable[..., None]:
+    """Turn a function that writes the file ``output``, in any format, into the ``run`` of a stage.
+
+    The function is skipped if its result is up to date or can be restored. Otherwise it writes to a temporary folder,
+    and the file is moved into place with its provenance beside it. That provenance is derived from the job's key, so
+    the stage does not have to list its parameters and inputs again.
+
+    Example::
+
+        @recorded
+        def run(manifest: Path, output: Path) -> None:
+            pd.read_parquet(manifest).to_csv(output)
+    """
+
+    @wraps(run)
+    def run_stage(*, output: Path, **arguments: Any) -> None:
+        running = RUNNING.get()
+        if running is None:
+            # Outside the workflow there is no key, and an earlier provenance would describe another file.
+            output.parent.mkdir(parents=True, exist_ok=True)
+            provenance_beside(output).unlink(missing_ok=True)
+            run(output=output, **arguments)
+            return
+
+        layout, job, description, _ = running
+        if job.other_outputs:
+            raise UserError(f"The stage {job.stage} is `recorded`, so its rule must declare one file in `writes`.")
+        RUNNING.set(running._replace(version=digest(description)))
+        inputs = {name: artifact_digest(layout.root / name) for source in job.inputs for name in source.names}
+        with Stage(job.stage, job.modules, output, root=layout.root) as stage:
+            if stage.reuse(job.parameters, inputs | {label: description["inputs"][label] for label in job.files}, {}):
+                return
+
+            # Libraries choose a format by the suffix, so the temporary file has the final name.
+            temporary = output.with_name(f".{output.name}.new") / output.name
+            shutil.rmtree(temporary.parent, ignore_errors=True)
+            temporary.parent.mkdir()
+            stage.callback(shutil.rmtree, temporary.parent)
+            run(output=temporary, **arguments)
+            if not temporary.is_file():
+                raise UserError(f"The stage {job.stage} has not written the file that it was given as `output`.")
+
+            write_checked_json(provenance_beside(output), stage.record | {"content": file_digest(temporary)})
+            publish(temporary, output)
+            stage.finish()
+
+    return run_stage

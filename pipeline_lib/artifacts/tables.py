@@ -13,8 +13,6 @@ from pipeline_lib.artifacts.checksums import CorruptFileError, canonical_json, c
 if TYPE_CHECKING:
     import pyarrow as pa
 
-EXCLUDE_FROM_FINGERPRINT = True
-
 _KEY = "checksums"
 ROWS_AT_A_TIME = 1 << 10
 """Rows per chunk, for writing and hashing."""

@@ -17,6 +17,7 @@ from pipeline_lib.config.model_options import (
 )
 from pipeline_lib.utils.errors import UserError
 
+# A model's options are copied into the specs of its jobs, so an edit here changes the keys of that model alone.
 EXCLUDE_FROM_FINGERPRINT = True
 
 INCEPTION = "pipeline_lib.models.inception3d"

@@ -8,8 +8,6 @@ from typing import Any, NamedTuple
 
 from pipeline_lib.config.base import Section
 
-EXCLUDE_FROM_FINGERPRINT = True
-
 CHANNELS = {"rgb": 3, "flow": 2}
 """Number of input channels per modality."""
 

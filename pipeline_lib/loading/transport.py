@@ -22,8 +22,6 @@ from pipeline_lib.utils.errors import UserError
 
 logger = logging.getLogger(__name__)
 
-EXCLUDE_FROM_FINGERPRINT = True
-
 SHARED_MEMORY = "/dev/shm"
 # A buffer's first byte is 1 while a batch uses it. The header's size keeps the pixels aligned.
 _HEADER_BYTES = 64

@@ -8,9 +8,6 @@ from pipeline_lib.config.data import Motion
 from pipeline_lib.motion.base import MotionMethod, create_method
 from pipeline_lib.utils.errors import UserError
 
-# It can stop a job, but changes no flow.
-EXCLUDE_FROM_FINGERPRINT = True
-
 SHIFT = 2
 """Motion of the test video, in pixels per frame to the right."""
 

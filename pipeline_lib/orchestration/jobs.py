@@ -13,7 +13,7 @@ from typing import Any, NamedTuple, get_origin
 from pydantic import BaseModel
 
 from pipeline_lib.artifacts.layout import shard_names
-from pipeline_lib.artifacts.ledger import CONTENT, Input, Job
+from pipeline_lib.artifacts.ledger import CONTENT, EVERYTHING, Input, Job
 from pipeline_lib.config.experiments import IMPORTED
 from pipeline_lib.config.registry import PLUGINS, plugin_sources
 from pipeline_lib.orchestration.plan import Plan
@@ -163,36 +163,43 @@ class Jobs:
             _require("{experiment}/{split}-{seed}".format(**wildcards), list(map(str, replicates)))
 
     def _combine(self, name: str, rule: StageRule, wildcards: Mapping[str, str], job_plan: JobPlan) -> Planned:
+        """Fill in a rule's patterns, and build the job with its command."""
+        root = self.layout.root
         values = {**wildcards, **job_plan.lookups}
         inputs = []
         files = dict(job_plan.files)
-        paths: dict[str, list[Path]] = {}
+        paths: dict[str, list[Path]] = {input_name: [] for input_name in rule.inputs}
         for input_name, pattern in rule.inputs.items():
-            paths[input_name] = []
             for key in [] if input_name in job_plan.unused else _expand(rule, pattern, values):
-                path = self.layout.root / key
+                num_shards = self.config.datasets[values["dataset"]].shards if "*" in key else 0
+                paths[input_name] += [root / file for file in Input(key, num_shards=num_shards).names]
                 if key.startswith(IMPORTED):
                     # Imported weights are not in the ledger, so they count like external files.
-                    files[key.removesuffix(path.suffix)] = str(path)
-                    paths[input_name].append(path)
-                    continue
-                num_shards = self.config.datasets[values["dataset"]].shards if "*" in key else 0
-                inputs += [
-                    Input(self.name(path), part, num_shards) for part in job_plan.parts.get(input_name, [CONTENT])
-                ]
-                paths[input_name] += [self.layout.root / file for file in Input(key, num_shards=num_shards).names]
+                    files[key.removesuffix(Path(key).suffix)] = str(root / key)
+                else:
+                    source = self.name(root / key)
+                    # A job's content digest covers only its first file. Its metrics can change while its scores do not.
+                    parts = job_plan.parts.get(input_name, [CONTENT if source == key else EVERYTHING])
+                    inputs += [Input(source, part, num_shards) for part in parts]
 
         modules = list(job_plan.modules)
         if name.startswith(("experiments/", "evaluations/", "report/")):
             # The specs of these jobs also name plug-ins that the job does not run, such as the teacher's objective.
             modules += [plugin.module for kind in PLUGINS if kind != "dataset" for plugin in PLUGINS[kind].values()]
-        plugins = plugin_sources(*modules)
-        job = Job(name, rule.stage, job_plan.modules, job_plan.parameters, tuple(dict.fromkeys(inputs)), files, plugins)
+        job = Job(
+            name,
+            rule.stage,
+            job_plan.modules,
+            job_plan.parameters,
+            tuple(dict.fromkeys(inputs)),
+            files,
+            plugin_sources(*modules),
+            other_outputs=[pattern.format(**wildcards) for pattern in rule.outputs[1:]],
+        )
 
-        output = self.layout.root / name
-        common = {"root": self.layout.root, "threads": THREADS, "output": output.parent if rule.outputs[1:] else output}
-        arguments = {**job_plan.parameters, **wildcards, **common, **job_plan.options}
-        return Planned(job, _command(rule, arguments, paths), job_plan.rule or rule.name)
+        output = (root / name).parent if job.other_outputs else root / name
+        arguments = {**job.parameters, **wildcards, "root": root, "output": output, "threads": THREADS}
+        return Planned(job, _command(rule, arguments | dict(job_plan.options), paths), job_plan.rule or rule.name)
 
 
 def _command(rule: StageRule, arguments: Mapping[str, Any], inputs: Mapping[str, list[Path]]) -> list[str]:

@@ -54,6 +54,15 @@ def run_and_record(
     if status != 0:
         return status
 
+    for pattern in job.other_outputs:
+        if not any(layout.root.glob(pattern)):
+            raise UserError(f"The stage {job.stage} has not written {layout.root / pattern}, which its rule declares.")
+    if ledger.current_digest(artifact) is None:
+        raise UserError(
+            f"The stage {job.stage} has not written {artifact} with its provenance. Decorate its function `run` with "
+            "`recorded` (docs/snakemake.md)."
+        )
+
     # Two invocations with different configurations can share an output root.
     changed = [name for name, value in describe_job()["inputs"].items() if value != description["inputs"][name]]
     if changed:

@@ -5,6 +5,7 @@ A rule in ``rules/`` declares the files that a stage reads and writes, and names
 - ``run``, which computes the result. Its parameters are the options of ``python -m pipeline_lib job STAGE``. The
   workflow fills them by name: from the rule's inputs and wildcards, from the ``JobPlan``, and with ``output``, ``root``
   and ``threads``. If the rule writes several files, ``output`` is their folder. It may return an exit status.
+  Decorate it with ``recorded``, unless it manages its own ``Stage`` in order to resume or to write several files.
 - ``plan_job(jobs, wildcards)``, if the stage has settings. It returns a ``JobPlan``, or None if another stage writes
   this file.
 - ``describe(result)``, if the value that ``run`` returns should be summarized in the log.
@@ -32,7 +33,7 @@ class JobPlan:
         lookups: The value of each name in the rule's input patterns that is not a wildcard of its output. As in
             Snakemake's ``expand``, a list gives one file per value. None gives no file.
         unused: The rule's inputs that this job does not read.
-        parts: The parts of an input that the job depends on, by the input's name. The default is its whole content.
+        parts: The parts of an input that the job depends on, by the input's name. The default is all of it.
         modules: Modules that the job imports by name, which the key would otherwise miss.
         files: The paths of external input files, such as annotations, by label.
         rule: The rule that runs the job, if it is derived from the declaring rule with ``use rule``.

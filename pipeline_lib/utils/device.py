@@ -13,9 +13,6 @@ from pipeline_lib.utils.gpu import CORES_PER_GPU, installed_driver, visible_gpus
 
 logger = logging.getLogger(__name__)
 
-# The device is recorded in an artifact's provenance, but changing it reruns nothing.
-EXCLUDE_FROM_FINGERPRINT = True
-
 
 # The errors that torch raises on a machine without a GPU. A broken driver can cause them too.
 _WITHOUT_GPU = (

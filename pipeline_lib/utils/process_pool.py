@@ -13,8 +13,6 @@ from typing import TypeVar
 from pipeline_lib.utils.cpu import isolated_workers
 from pipeline_lib.utils.platforms import keep_freed_memory
 
-EXCLUDE_FROM_FINGERPRINT = True
-
 # This is the limit of ProcessPoolExecutor on Windows.
 _MAX_WORKERS = 61
 _POLL_SECONDS = 0.5

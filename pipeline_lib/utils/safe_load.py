@@ -8,8 +8,6 @@ from typing import Any
 import numpy as np
 import yaml
 
-EXCLUDE_FROM_FINGERPRINT = True
-
 MAX_VALUES = 1_000_000
 """Limit on the values in a YAML file after expanding aliases, against "billion laughs" input."""
 

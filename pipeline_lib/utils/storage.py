@@ -19,9 +19,6 @@ from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.platforms import check_path_length, require_posix
 from pipeline_lib.utils.temporary import shared_folder
 
-# Where a file is stored does not affect what is computed from it.
-EXCLUDE_FROM_FINGERPRINT = True
-
 T = TypeVar("T")
 
 # `Path` collapses the two slashes of a URL to one.

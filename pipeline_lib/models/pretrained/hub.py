@@ -24,9 +24,6 @@ from pipeline_lib.utils.network import unreachable
 
 logger = logging.getLogger(__name__)
 
-# What is computed with the file has its digest in its record.
-EXCLUDE_FROM_FINGERPRINT = True
-
 WEIGHTS = "model.safetensors"
 """Name of a model's weights file."""
 _INDEX = "model.safetensors.index.json"

@@ -10,9 +10,6 @@ from pipeline_lib.utils.errors import UserError
 
 logger = logging.getLogger(__name__)
 
-# What is computed with the file has its digest in its record.
-EXCLUDE_FROM_FINGERPRINT = True
-
 
 def fetch(model: str, name: str) -> Path:
     """Return the path of pretrained weights in the torch hub cache, downloading them if necessary.

@@ -163,9 +163,10 @@ class Preflight:
     def _network_jobs(self, names: Sequence[str]) -> Iterator[_NetworkJob]:
         for name in names:
             folder, *parts = name.split("/")
-            if folder in ("experiments", "evaluations") and isinstance(self.config.experiments[parts[0]], Experiment):
+            stage = self.reruns.job(name).stage
+            if stage in ("train", "evaluate", "retrieve", "features"):
                 replicate = self.reruns.plan.replicate(parts[0], *parts[1].split("-"))
-                yield _NetworkJob(replicate, self.reruns.job(name).stage, parts[2] if folder == "evaluations" else None)
+                yield _NetworkJob(replicate, stage, parts[2] if folder == "evaluations" else None)
 
     # The machine
 

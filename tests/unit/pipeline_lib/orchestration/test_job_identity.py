@@ -1,18 +1,16 @@
 """Test that a training is repeated exactly if something that it reads has changed, and never because of rounding."""
 
-import copy
 import shutil
 from pathlib import Path
 from typing import Any
 
-import numpy as np
 import pytest
-from documents import merge
 from hypothesis import Phase, given, settings
 from hypothesis import strategies as st
 from ledger_entries import decide, update
 from safetensors.numpy import load_file, save_file
 from tiny_backbones import tiny_backbone
+from tiny_lab import ROWS, Lab
 
 from flowdistill.__main__ import main
 from pipeline_lib.artifacts import ledger
@@ -21,72 +19,11 @@ from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.artifacts.provenance import artifact_digest
 from pipeline_lib.artifacts.stage import Stage
 from pipeline_lib.motion import extract
-from pipeline_lib.orchestration.plan import Plan, load_plan
+from pipeline_lib.orchestration.plan import Plan
 from pipeline_lib.orchestration.reruns import Reruns
 from pipeline_lib.orchestration.runtime.flags import Flags
 from pipeline_lib.stages import train
 from pipeline_lib.training.trainer import Trainer
-
-SETTINGS = {
-    "frame_formats": {"short64_native": {"short_side": 32}},
-    "motions": {"mine": {"method": "farneback", "bound": 8.0}},
-    "recipes": {
-        "mine": {
-            "schedule": {"name": "step", "lr": 0.01, "milestones": [1], "gamma": 0.1},
-            "source": "A test",
-            "optimizer": {"name": "sgd"},
-            "steps": 2,
-            "global_batch_size": 2,
-            "precise_bn_batches": 0,
-            "sampling": {"num_frames": 8, "crop": 32, "short_side": [32, 32]},
-            "save_every": 1,
-        }
-    },
-    "experiments": {
-        "teacher_demo": {
-            "dataset": "mine",
-            "motion": "mine",
-            "recipe": "mine",
-            "model": {"options": {"depth_multiplier": 0.0625}},
-        }
-    },
-}
-ROWS = {f"{subset}{index}": ("ab"[index % 2], subset) for subset in ("train", "validation") for index in range(4)}
-
-
-class Lab:
-    """A dataset of uncompressed videos, and a flow teacher that is trained on it."""
-
-    def __init__(self, repository: Path, folder: Path) -> None:
-        self.repository = repository
-        self.folder = folder
-        (folder / "videos").mkdir()
-        for seed, name in enumerate([*ROWS, "new"]):
-            self.film(name, seed)
-        self.write_list(ROWS)
-
-    def film(self, name: str, seed: int) -> None:
-        texture = np.random.default_rng(seed).integers(0, 256, (48, 32), np.uint8)
-        frames = [b"FRAME\n" + np.roll(texture, shift, axis=1).tobytes() for shift in range(10)]
-        header = b"YUV4MPEG2 W32 H32 F25:1 Ip A1:1 C420jpeg\n"
-        (self.folder / "videos" / f"{name}.mp4").write_bytes(header + b"".join(frames))
-
-    def write_list(self, rows: dict[str, tuple[str, str]]) -> None:
-        lines = [f"{name}.mp4,{label},{subset}\n" for name, (label, subset) in rows.items()]
-        (self.folder / "list.csv").write_text("".join(["path,label,subset\n", *lines]))
-
-    def plan(self, *edits: dict[str, Any]) -> Plan:
-        dataset = {
-            "format": "table",
-            "annotations": {"train": str(self.folder / "list.csv")},
-            "videos": [str(self.folder / "videos")],
-            "num_shards": 2,
-            "horizontal_flip": "forbidden",
-        }
-        changes = copy.deepcopy(SETTINGS) | {"output": str(self.folder / "output"), "datasets": {"mine": dataset}}
-        for edit in edits:
-            merge(changes, copy.deepcopy(edit))
-        return load_plan(self.repository, changes=changes, requested=["teacher_demo"])
 
 
 @pytest.fixture
