@@ -12,8 +12,8 @@ from itertools import chain
 from pathlib import Path
 
 from pipeline_lib.config.data import MissingDataError, check_data
-from pipeline_lib.orchestration.checks.config_references import RULES
 from pipeline_lib.orchestration.jobs import STAGE_RULES, UnknownArtifactError
+from pipeline_lib.orchestration.rule_files import rule_names
 from pipeline_lib.orchestration.runtime.lifecycle import exit_on_user_error
 from pipeline_lib.orchestration.reruns import Reruns
 from pipeline_lib.utils.errors import UserError, nearest
@@ -178,12 +178,12 @@ def check_target_data(name):
         raise UserError(f"{error}\nThe target demo_d3d runs the same D3D chain on synthetic videos, and needs no data.")
 
 
-def artifacts_of_rules(name, paths, rule_names):
+def artifacts_of_rules(name, paths, wanted_rules):
     """Return the files that the given rules produce while building `paths`, the results of the target `name`."""
-    artifacts = RERUNS.of_rules(paths, rule_names)
+    artifacts = RERUNS.of_rules(paths, wanted_rules)
     if not artifacts:
         used = dict.fromkeys(map(RERUNS.rule, RERUNS.closure(map(RERUNS.jobs.name, paths))))
-        raise UserError(f"{name} has no job of {' or '.join(rule_names)}. Its rules are {', '.join(reversed(used))}.")
+        raise UserError(f"{name} has no job of {' or '.join(wanted_rules)}. Its rules are {', '.join(reversed(used))}.")
     return [LAYOUT.root / artifact for artifact in artifacts]
 
 
@@ -249,5 +249,6 @@ def unknown_target(wildcards):
     if wildcards.name in names:
         raise not_loaded(wildcards.name)
     if wildcards.name in FLAGS.forced:
-        raise UserError(f"There is no rule or target `{wildcards.name}`. {nearest(wildcards.name, [*RULES, *names])}")
+        names += rule_names(INVOCATION.project)
+        raise UserError(f"There is no rule or target `{wildcards.name}`. {nearest(wildcards.name, names)}")
     raise UserError(f"There is no target `{wildcards.name}`. {nearest(wildcards.name, names)}")

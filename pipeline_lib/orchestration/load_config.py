@@ -22,6 +22,7 @@ from pipeline_lib.config.merge import COMMAND_LINE, WORKFLOW_FOLDER, Key, Source
 from pipeline_lib.config.root import Config
 from pipeline_lib.orchestration.checks.config_references import check_references
 from pipeline_lib.orchestration.distill_targets import add_distill_targets
+from pipeline_lib.orchestration.rule_files import rule_names
 from pipeline_lib.plugins import load_plugins
 from pipeline_lib.utils.caches import PACKAGE
 from pipeline_lib.utils.errors import UserError, nearest
@@ -296,7 +297,7 @@ def validate(sources: Sources, base: Path) -> Config:
         problems = problems_of(error, Config, sources.values)
         raise combine_errors([f"{sources.origin(key)}: {'.'.join(key)}: {text}" for key, text in problems]) from None
 
-    check_references(configuration, sources)
+    check_references(configuration, sources, rule_names(base.parent))
     # Built-in lists are relative to config.yaml, since Snakemake may run with `--directory`.
     for dataset in configuration.datasets.values():
         for name, value in dataset.annotations.items():

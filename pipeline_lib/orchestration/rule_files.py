@@ -49,10 +49,15 @@ class StageRule:
 
 def _rule_bodies(project: Path) -> Iterator[tuple[Path, str, str]]:
     """Yield the file, the name and the text of each named rule."""
-    for path in sorted(project.glob("rules/*.smk")):
+    for path in [*project.glob("Snakefile"), *sorted(project.glob("rules/*.smk"))]:
         _, *pieces = _HEADER.split(path.read_text(encoding="utf-8"))
         for name, body in zip(pieces[::2], pieces[1::2], strict=True):
             yield path, name, body
+
+
+def rule_names(project: Path) -> set[str]:
+    """Return the names of a project's rules, without those that are generated for its targets."""
+    return {name for _, name, _ in _rule_bodies(project)}
 
 
 def _literal_arguments(text: str) -> tuple[tuple[str, ...], dict[str, str]]:

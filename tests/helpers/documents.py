@@ -109,9 +109,3 @@ def merge(into: dict[str, Any], overlay: dict[str, Any]) -> None:
             merge(into[key], value)
         else:
             into[key] = value
-
-
-def rule_names() -> set[str]:
-    """Return the names of all Snakemake rules in the project."""
-    text = "".join(path.read_text(encoding="utf-8") for path in (REPOSITORY / "rules").glob("*.smk"))
-    return set(re.findall(r"^ *(?:rule|checkpoint|use rule \w+ as) (\w+)", text, re.MULTILINE))

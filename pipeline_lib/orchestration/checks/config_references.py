@@ -1,6 +1,6 @@
 """Validation across configuration sections: references must resolve and dependencies must be acyclic."""
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from graphlib import CycleError, TopologicalSorter
 from itertools import chain
 from typing import Any
@@ -20,39 +20,6 @@ from pipeline_lib.orchestration.checks.experiment_config import (
     trained_experiments,
     unknown_name,
 )
-
-RULES = {
-    "all",
-    "distill",
-    "download",
-    "ensemble",
-    "evaluate",
-    "evaluate_run",
-    "extract_frames",
-    "extract_motion",
-    "extract_motion_later",
-    "extract_motion_on_cpu",
-    "features",
-    "fetch_videos",
-    "file",
-    "finetune",
-    "generate_videos",
-    "import_weights",
-    "manifest",
-    "misspelled_target",
-    "motion_strength",
-    "pretrain",
-    "propose",
-    "propose_without_detector",
-    "report",
-    "restore",
-    "retrieve",
-    "train_baseline",
-    "train_teacher",
-    "update_file",
-    "write_report",
-}
-"""Names of the built-in Snakemake rules."""
 
 
 def ancestors(config: Config, name: str) -> list[str]:
@@ -161,10 +128,10 @@ def _dependency_problems(config: Config) -> Problems:
         yield f"experiments.{cycle[start]}", f"experiments depend on each other in a cycle: {path}."
 
 
-def _name_problems(config: Config) -> Problems:
+def _name_problems(config: Config, reserved: Collection[str]) -> Problems:
     for section, names in (("targets", config.targets), ("tables", config.tables)):
         for name in names:
-            if name in RULES:
+            if name in reserved:
                 yield f"{section}.{name}", "the workflow reserves this name. Choose another one."
             if name in config.experiments or (section == "tables" and name in config.targets):
                 yield f"{section}.{name}", "an experiment or a target has the same name. Choose another one."
@@ -230,15 +197,18 @@ def check_experiments(config: Config, sources: Sources, names: Iterable[str], co
     _raise(_entry_problems(config, names, compatibility), sources)
 
 
-def check_references(config: Config, sources: Sources) -> None:
-    """Check what pydantic cannot: cross-references, cycles, and the experiments that the user defines or modifies."""
+def check_references(config: Config, sources: Sources, reserved: Collection[str]) -> None:
+    """Check what pydantic cannot: cross-references, cycles, and the experiments that the user defines or modifies.
+
+    ``reserved`` holds the names that no target or table may have.
+    """
     modified = sources.users_experiments()
     names = [name for name in config.experiments if name in modified]
     _raise(_subset_problems(config, sources.values["datasets"]), sources)
     problems = chain(
         _section_problems(config),
         _dependency_problems(config),
-        _name_problems(config),
+        _name_problems(config, reserved),
         _table_problems(config),
         _target_problems(config),
         _entry_problems(config, names, compatibility=True),

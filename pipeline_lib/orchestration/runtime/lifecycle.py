@@ -16,12 +16,12 @@ from typing import Any
 from pipeline_lib.artifacts.code_choices import forget_kept_code
 from pipeline_lib.artifacts.job_status import mark_stopped
 from pipeline_lib.artifacts.progress import log_to_stderr
-from pipeline_lib.orchestration.checks.config_references import RULES
 from pipeline_lib.orchestration.checks.preflight import Preflight
 from pipeline_lib.orchestration.code_edits import CodeEdits, find_code_edits
 from pipeline_lib.orchestration.distill_targets import remember_presets
 from pipeline_lib.orchestration.plan import Plan, load_plan
 from pipeline_lib.orchestration.reruns import Reruns
+from pipeline_lib.orchestration.rule_files import rule_names
 from pipeline_lib.orchestration.runtime import result_options
 from pipeline_lib.orchestration.runtime.flags import USER_COMMAND, command_with, read_flags, remember_config_options
 from pipeline_lib.orchestration.runtime.interrupts import INTERRUPTED, WATCHER, interrupt_after
@@ -125,7 +125,8 @@ class Invocation:
         flags = self.flags
         if flags.acts_on_results:
             return True
-        has_unknown_rules = any(word not in RULES and "/" not in word for word in flags.forced)
+        rules = rule_names(self.project)
+        has_unknown_rules = any(word not in rules and "/" not in word for word in flags.forced)
         return flags.action == "run" and flags.is_dry_run and not (flags.is_partial or has_unknown_rules)
 
     def load_full_plan(self) -> Plan:

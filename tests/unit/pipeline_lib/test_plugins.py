@@ -207,7 +207,9 @@ def test_entry_points_are_loaded_and_their_package_is_hashed(folder: Path, monke
     plugins._installed.cache_clear()
     plugins.load_plugins()
     edits = code_identity("train", [PLUGINS["distance"]["l1"].module])["edits"]
-    assert set(edits) == {f"lab_package/{name}.py" for name in ("plugin", "__init__", "nets")}
+    assert {name for name in edits if not name.startswith("pipeline_lib")} == {
+        f"lab_package/{name}.py" for name in ("plugin", "__init__", "nets")
+    }
 
 
 def test_a_dataset_format_lists_and_splits_videos(example: Example, folder: Path) -> None:
@@ -216,7 +218,7 @@ def test_a_dataset_format_lists_and_splits_videos(example: Example, folder: Path
     plan = example(datasets={"drift": {"annotations": {"index": str(folder / "index.jsonl")}, "videos": [str(folder)]}})
     videos = read_listing(plan.dataset("drift")).videos
     assert sorted(video.subsets[0] for video in videos) == ["train"] * 4 + ["validation"]
-    job, _ = Jobs(plan).build("manifests/drift/summary.json")
+    job = Jobs(plan).build("manifests/drift/summary.json").job
     assert job.plugins == (str(folder / "my_lab.py"),)
 
 

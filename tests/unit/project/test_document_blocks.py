@@ -21,12 +21,13 @@ import documents
 import pytest
 import typer
 import yaml
-from documents import DOCUMENTS, REPOSITORY, RUN, Block, blocks, commands, rule_names, settings
+from documents import DOCUMENTS, REPOSITORY, RUN, Block, blocks, commands, settings
 from snakemake.cli import get_argument_parser
 
 from flowdistill.cli.app import app
 from pipeline_lib.config.root import Config
 from pipeline_lib.orchestration.plan import Plan, load_plan
+from pipeline_lib.orchestration.rule_files import rule_names
 from pipeline_lib.orchestration.runner import stage_parser
 from pipeline_lib.stages import stage_names
 from pipeline_lib.utils.errors import UserError
@@ -72,7 +73,7 @@ def parsed(parser: argparse.ArgumentParser, words: Sequence[str]) -> argparse.Na
 
 def check_names(plan: Plan, names: Sequence[str]) -> None:
     configuration = plan.configuration
-    known = {*plan.targets, *configuration.experiments, *configuration.tables, *rule_names()}
+    known = {*plan.targets, *configuration.experiments, *configuration.tables, *rule_names(REPOSITORY)}
     for name in names:
         if not PLACEHOLDER.search(name) and "/" not in name and name.split("@")[0] not in known:
             raise ValueError(f"there is no experiment, target, table or rule `{name}`")
@@ -98,7 +99,7 @@ def check_snakemake(words: Sequence[str], plan: Plan) -> None:
     check_names(plan, [*map(str, options.targets), *map(str, options.forcerun or ())])
     for setting in words[words.index("--set-resources") + 1 :] if "--set-resources" in words else ():
         rule, colon, _ = setting.partition(":")
-        if colon and rule not in rule_names():
+        if colon and rule not in rule_names(REPOSITORY):
             raise ValueError(f"--set-resources: there is no rule `{rule}`")
 
 

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 import yaml
-from documents import rule_names
+from documents import REPOSITORY
 from fake_gpus import pretend_gpus
 from snakemake.cli import get_argument_parser
 
@@ -24,6 +24,7 @@ from pipeline_lib.orchestration.estimate import (
     workload,
 )
 from pipeline_lib.orchestration.plan import Plan, load_plan
+from pipeline_lib.orchestration.rule_files import rule_names
 from pipeline_lib.report.paper_tables.complexity import count
 
 
@@ -237,7 +238,7 @@ def test_gpus_are_counted_for_any_gres_type_name(tmp_path: Path) -> None:
 def test_a_profile_uses_only_existing_rules_and_snakemake_options(repository: Path, name: str) -> None:
     folder = repository / "profiles" / name
     profile = yaml.safe_load((folder / "config.yaml").read_text(encoding="utf-8"))
-    assert {*profile["set-threads"], *profile["set-resources"]} <= rule_names()
+    assert {*profile["set-threads"], *profile["set-resources"]} <= rule_names(REPOSITORY)
     options = get_argument_parser([str(folder)]).parse_args([])
     assert options.executor == "slurm"
     # The executor forgets the jobs of an array if more are ready than `jobs` allows.

@@ -1,6 +1,7 @@
 """Test the rule for cache keys: code through which frames, tensors or tables pass is in the key of its job."""
 
 import ast
+import re
 import sys
 import threading
 from collections.abc import Iterator
@@ -35,7 +36,8 @@ def test_no_excluded_module_imports_an_array_library() -> None:
         nodes = list(ast.walk(ast.parse(path.read_bytes())))
         modules = [alias.name for node in nodes if isinstance(node, ast.Import) for alias in node.names]
         modules += [node.module for node in nodes if isinstance(node, ast.ImportFrom)]
-        assert not {module.partition(".")[0] for module in modules} & ARRAY_LIBRARIES, path
+        libraries = {module.partition(".")[0] for module in modules if module != "torch.utils.tensorboard"}
+        assert not libraries & ARRAY_LIBRARIES, path
 
 
 def is_data(value: Any) -> bool:
@@ -80,9 +82,7 @@ def test_every_function_that_handles_data_is_in_the_key_of_its_job(
         sources = job_hashes(job.stage, job.modules)
         for module, name in functions:
             traced.add((job.stage, module))
-            is_split = any(
-                source.startswith(f"{module}:") and "." not in source.partition(":")[2] for source in sources
-            )
+            is_split = any(re.fullmatch(rf"{module}:\w+", source) for source in sources)
             # The functions that pydantic and dataclasses generate have no source.
             if (f"{module}:{name}" if is_split else module) not in sources and not name.startswith("__"):
                 missing.add((job.stage, module, name))

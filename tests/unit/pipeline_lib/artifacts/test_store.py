@@ -8,6 +8,8 @@ import pytest
 import torch
 
 from pipeline_lib.artifacts import ledger
+from pipeline_lib.artifacts.checksums import write_checked_json
+from pipeline_lib.artifacts.layout import provenance_beside
 from pipeline_lib.models.io import save_weights
 
 FIRST, SECOND = "a" * 64, "b" * 64
@@ -19,6 +21,7 @@ def write_result(weights: Path, digest: str) -> dict[str, bytes]:
     save_weights(weights, {"w": torch.zeros(1)}, {"provenance": {"digest": digest}})
     for path in ledger.files_of(weights)[1:]:
         (path / "events" if path.is_dir() else path).write_text(digest)
+    write_checked_json(provenance_beside(weights), {"digest": digest})
     return contents(weights.parent)
 
 

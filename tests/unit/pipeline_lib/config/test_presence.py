@@ -8,7 +8,7 @@ import forkserver
 import pytest
 
 from pipeline_lib.config.data import DOCUMENT, check_data, missing_data
-from pipeline_lib.orchestration.checks.config_references import RULES
+from pipeline_lib.orchestration.rule_files import rule_names
 from pipeline_lib.utils.errors import UserError
 
 
@@ -147,4 +147,6 @@ def test_targets_tables_and_experiments_are_rules_and_other_rule_names_are_reser
     text = subprocess.run(command, cwd=repository, capture_output=True, text=True, check=True).stdout
     rules = {name for line in text.splitlines() if (name := line.partition(" (")[0]).isidentifier()}
     plan = planned()
-    assert rules == {*RULES, *plan.targets, *plan.configuration.tables, *plan.configuration.experiments}
+    # These two rules belong to the workflows of `fit` and `predict`.
+    named = rule_names(repository) - {"embed", "infer"}
+    assert rules == {*named, *plan.targets, *plan.configuration.tables, *plan.configuration.experiments}
