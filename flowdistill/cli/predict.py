@@ -259,7 +259,9 @@ def _run_videos(options: "FitOptions") -> "VideoIndex":
 
     source = as_path(options.videos or options.labels)
     folder = source if source.is_dir() else source.parent
-    return VideoIndex([str(folder)], options.videos is not None) if folder.is_dir() else VideoIndex([])
+    files = [Path(file) for file in (options.labels, options.sheet) if file and options.videos]
+    bases = [file.parent.as_posix() for file in files if file.is_file()]
+    return VideoIndex([str(folder)], options.videos is not None, bases) if folder.is_dir() else VideoIndex([])
 
 
 def _choose_regions(arguments: list[str] | None, run: Path) -> Regions:

@@ -16,15 +16,23 @@ _Run = Annotated[Path, Argument(help="An output folder of `fit`.")]
 
 def _parse_choices(options: Mapping[Choice, str | None], num_conflicts: int) -> dict[int, Choice]:
     """Return the side to keep for each conflict that an option names, by its number or by ``all``."""
-    numbers = {str(number): number for number in range(1, num_conflicts + 1)}
     choices: dict[int, Choice] = {}
     for side, value in options.items():
-        for word in numbers if value == "all" else filter(None, map(str.strip, (value or "").split(","))):
-            if word not in numbers:
-                raise UserError(f"--{side} {word}: this is not one of the {counted(num_conflicts, 'conflict')}.")
-            if choices.setdefault(numbers[word], side) != side:
-                raise UserError(f"Conflict {word} is named by both {' and '.join(f'--{name}' for name in options)}.")
+        words = list(filter(None, map(str.strip, (value or "").split(","))))
+        if value != "all" and not all(map(str.isdecimal, words)):
+            raise UserError(f"--{side} {value}: give the numbers of conflicts, as in `1,3`, or `all`.")
+        for number in range(1, num_conflicts + 1) if value == "all" else map(int, words):
+            if choices.setdefault(number, side) != side:
+                raise UserError(
+                    f"Conflict {number} was passed to both {' and '.join(f'--{name}' for name in options)}."
+                )
     return choices
+
+
+def _check_choices(choices: Mapping[int, str], num_conflicts: int) -> None:
+    for number, side in choices.items():
+        if not 1 <= number <= num_conflicts:
+            raise UserError(f"--{side} {number}: this is not one of the {counted(num_conflicts, 'conflict')}.")
 
 
 def _numbered(conflicts: Sequence[str]) -> str:
@@ -43,7 +51,7 @@ def merge(
 ) -> None:
     """Add the work that somebody has done in another copy of a run.
 
-    If both copies have changed the same labels, nothing is merged until you have chosen a version of each.
+    If both copies have changed the same coding or row of the sheet, nothing is merged until you have chosen a version.
 
     flowdistill merge run run_from_ben
     flowdistill merge run run_from_ben --ours 1,3 --theirs 2
@@ -55,10 +63,12 @@ def merge(
     options: dict[Side, str | None] = {"ours": ours, "theirs": theirs}
     report = merge_copy(session, other, lambda num_conflicts: _parse_choices(options, num_conflicts))
     if not report.is_saved:
+        choices = _parse_choices(options, len(report.conflicts))
+        _check_choices(choices, len(report.conflicts))
         raise UserError(
             f"Nothing was merged, because both copies have changed the same things:\n{_numbered(report.conflicts)}\n"
             "Choose a version of each with --ours and --theirs, as in `--ours 1,3 --theirs 2` or `--theirs all`. "
-            "Labels that you do not choose are kept in codings/history."
+            "The versions that you do not choose are kept in codings/history."
         )
     print("\n".join(report.changes) or f"{run} already has all the work in {other}.")
     for message in [*report.warnings, *session.codings.errors(), *session.warnings()]:
@@ -85,7 +95,9 @@ def resolve(
 
     session = Session(run)
     conflicts = session.codings.conflicts()
-    for number, side in sorted(_parse_choices({"page": page, "file": file}, len(conflicts)).items()):
+    choices = _parse_choices({"page": page, "file": file}, len(conflicts))
+    _check_choices(choices, len(conflicts))
+    for number, side in sorted(choices.items()):
         conflict = conflicts[number - 1]
         # Copies of a clip share their labels, so one choice can resolve several conflicts.
         if conflict in session.codings.conflicts():
@@ -109,7 +121,8 @@ def relink(
         Path | None, Argument(help="The folder that holds the videos now.", show_default="where they were")
     ] = None,
     match: Annotated[
-        list[str] | None, Option(metavar="OLD=NEW", help="The file that takes the place of a video. Can be repeated.")
+        list[str] | None,
+        Option(metavar="OLD=NEW", help="The copy of a video whose images cannot be compared. Can be repeated."),
     ] = None,
     accept_length: Annotated[
         list[str] | None,
@@ -123,14 +136,15 @@ def relink(
 ) -> None:
     """Attach a run to videos that were moved, renamed, remuxed or compressed.
 
-    The command lists the new file of each video, and asks before it corrects the paths in your label files.
+    A file takes the place of a video only if it is identical or shows the same images. The command lists what it has
+    found and what is missing, and asks before it corrects the paths in your label files.
 
     flowdistill relink run /mnt/archive   the videos are now in this folder
     flowdistill relink run                they were renamed or compressed in place
     """
     from flowdistill.runs.options import absolute_path
     from flowdistill.study.relink import apply_relink, plan_relink
-    from pipeline_lib.utils.platforms import user_name
+    from pipeline_lib.utils.platforms import shell_command, user_name
 
     matches = {}
     for pair in match or ():
@@ -143,18 +157,17 @@ def relink(
     plan = plan_relink(path, folder, matches, accept_length or (), discard or ())
     if plan.describe():
         print(plan.describe())
-    if plan.problems:
-        raise UserError("\n".join(["Nothing was changed.", *plan.problems]))
-    if not plan.links and not plan.discarded:
-        if plan.missing:
-            raise UserError(
-                "No file was found for these videos. Give their folder, or name files with --match OLD=NEW."
-            )
-        print("All videos are where the run expects them.")
-        return
-    if not yes and not confirm("Make these changes?"):
+    is_changed = bool(plan.links or plan.discarded)
+    if is_changed and (yes or confirm("Make these changes?")):
+        apply_relink(path, plan, user_name() or "")
+        command = shell_command(["flowdistill", "fit", str(run)])
+        print(f"Relinked {counted(len(plan.links), 'video')}. To retrain, run: {command}")
+    elif is_changed:
         print("Nothing was changed. To make these changes, run the same command with --yes.")
-        return
 
-    apply_relink(path, plan, user_name() or "")
-    print(f"Relinked {counted(len(plan.links), 'video')}. To retrain, run: flowdistill fit {run}")
+    if plan.problems:
+        raise UserError("\n".join(["Some videos were left as they are.", *plan.problems]))
+    if plan.missing and not is_changed:
+        raise UserError("No file was found for these videos. Give the folder that holds them.")
+    if not is_changed:
+        print("All videos are where the run expects them.")

@@ -17,7 +17,7 @@ from flowdistill.fitting.extension import Extension
 from flowdistill.fitting.history import MODELS
 from flowdistill.fitting.known_videos import find_labels, known_videos
 from flowdistill.fitting.report import HELD_OUT
-from flowdistill.fitting.run_state import RunState, infer_dataset, make_spec
+from flowdistill.fitting.run_state import RunState, are_videos_missing, infer_dataset, make_spec
 from flowdistill.labels.source import CONFLICT_CHECK, REPLACED_CHECK
 from flowdistill.runs import trust
 from flowdistill.runs.dataset import FitDataset
@@ -27,7 +27,6 @@ from flowdistill.runs.options import (
     KnownVideo,
     LastFit,
     absolute_path,
-    path_resolver,
     read_options,
     stored_path,
     write_options,
@@ -264,7 +263,7 @@ class PendingSources:
             self._compare_with_last_fit(dataset)
             spec = make_spec(self._run, self.options, dataset, self.extension, num_cores)
         except UserError as error:
-            if not self._are_videos_missing():
+            if not are_videos_missing(self._run):
                 raise
             command = shell_command(["flowdistill", "relink", str(self._run), "FOLDER"])
             raise UserError(
@@ -285,10 +284,6 @@ class PendingSources:
             raise UserError(errors[CONFLICT_CHECK] + (hint if dry_run and is_changed else ""))
         return spec
 
-    def _are_videos_missing(self) -> bool:
-        resolve = path_resolver(self._run)
-        return any(not as_path(resolve(path)).exists() for path in LastFit.read(self._run).files)
-
     def commit(self, state: RunState) -> FitSpec:
         """Store the options, labels and regions in the run together with its new state, and return the stored spec."""
         spec = state.spec
@@ -308,7 +303,7 @@ class PendingSources:
         missing = {path: one for path, one in before.items() if one.content not in contents}
         files = self._videos | {path: one for path, one in missing.items() if Path(path).stem not in stems}
         LastFit(folder=self._run.as_posix(), window=spec.window, label_files=label_files, files=files).write(self._run)
-        self.extension.remember_videos(self._run, self._videos)
+        self.extension.remember(spec, self._videos)
         for file in filter(None, spec.dataset.annotations.values()) if self._names_labels else ():
             trust.trust_file(self._run, file)
         state.model_copy(update={"spec": spec}).write()

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Protocol
 from flowdistill.fitting.evaluation import FitEvaluation
 from flowdistill.labels.source import LabelSource, require_study
 from flowdistill.runs.options import KnownVideo
+from flowdistill.runs.spec import FitSpec
 from flowdistill.temporal.agreement_scores import Agreement
 from flowdistill.temporal.timeline import Timeline
 
@@ -48,8 +49,8 @@ class Extension(LabelSource):
     def check_videos(self, run: Path, videos: Mapping[str, KnownVideo]) -> None:
         """Compare the videos of a fit, by stored path, with those that were labeled. Raise ``UserError`` to stop it."""
 
-    def remember_videos(self, run: Path, videos: Mapping[str, KnownVideo]) -> None:
-        """Take note of the videos of a fit whose options are being stored."""
+    def remember(self, spec: FitSpec, videos: Mapping[str, KnownVideo]) -> None:
+        """Take note of the videos and the sheet of a fit whose options are being stored."""
 
     def measures(
         self, manifest: Path, classes: Sequence[str], timelines: Iterable[Timeline | None], evaluation: FitEvaluation

@@ -5,8 +5,6 @@ from pathlib import Path
 from flowdistill.labels.listing import listed_recordings
 from flowdistill.runs.options import FitOptions, KnownVideo, LastFit, path_resolver, stored_path
 from flowdistill.runs.spec import FitSpec
-from pipeline_lib.artifacts.layout import MANIFEST
-from pipeline_lib.artifacts.tables import read_table
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.storage import as_path
 from pipeline_lib.video.content import read_shard_list
@@ -23,13 +21,11 @@ def known_videos(spec: FitSpec) -> dict[str, KnownVideo]:
             videos[stored_path(entry["path"], spec.run)] = KnownVideo(content=file["content"], seconds=file["seconds"])
         return videos
 
-    rows = read_table(spec.manifest / MANIFEST, ["id", "width", "height"]).to_pylist()
-    sizes = {row["id"]: (row["width"], row["height"]) for row in rows}
     recordings = listed_recordings(spec.manifest)
     coded_files = {file for one in recordings.values() if one.annotated for file in one.observation.files}
-    for id, recording in recordings.items():
+    for recording in recordings.values():
         for path, file in zip(recording.observation.files, recording.videos, strict=True):
-            video = KnownVideo(content=file.content, seconds=file.seconds, size=sizes[id], is_coded=path in coded_files)
+            video = KnownVideo(content=file.content, seconds=file.seconds, size=file.size, is_coded=path in coded_files)
             videos[stored_path(path, spec.run)] = video
     return videos
 

@@ -18,11 +18,11 @@ from pydantic import ValidationError
 
 from flowdistill.encoders.store import clip_footage, observed_footage
 from flowdistill.labels.listing import listed_recordings
-from flowdistill.labels.scan import scan_dataset
+from flowdistill.labels.scan import label_files, scan_dataset
 from flowdistill.labels.source import LabelSource
 from flowdistill.runs.dataset import FitDataset
 from flowdistill.runs.layout import FUSION, RunLayout
-from flowdistill.runs.options import FitOptions, absolute_path, read_options
+from flowdistill.runs.options import FitOptions, LastFit, absolute_path, parse_options, path_resolver, read_options
 from flowdistill.runs.spec import EncoderRecord, FeatureRequest, FitSpec, Footage
 from flowdistill.temporal.regions import read_regions
 from pipeline_lib.artifacts.atomic import write_bytes
@@ -32,10 +32,11 @@ from pipeline_lib.artifacts.provenance import read_metadata
 from pipeline_lib.config.base import Section
 from pipeline_lib.config.data import FrameFormat
 from pipeline_lib.config.errors import parsed
+from pipeline_lib.datasets.matching import FileIndex
 from pipeline_lib.utils import cpu
 from pipeline_lib.utils.errors import UserError
-from pipeline_lib.utils.storage import as_path
-from pipeline_lib.video.content import read_shard_list
+from pipeline_lib.utils.storage import as_path, is_remote
+from pipeline_lib.video.content import file_identity, read_shard_list
 
 EXCLUDE_FROM_FINGERPRINT = True
 
@@ -91,7 +92,8 @@ def editable_files(run: Path, options: FitOptions, has_recordings: bool) -> dict
 def _labels_digest(dataset: FitDataset, source: LabelSource) -> str:
     """Digest everything that the labels are read from."""
     paths = [as_path(path) for path in [*dataset.annotations.values(), dataset.regions, dataset.sheet] if path]
-    return digest([source.edits_digest(dataset), *(path.is_file() and file_digest(path) for path in paths)])
+    reading = [list(dataset.annotations), dataset.columns, dataset.classes]
+    return digest([source.edits_digest(dataset), reading, *(path.is_file() and file_digest(path) for path in paths)])
 
 
 def infer_dataset(run: Path, options: FitOptions, source: LabelSource) -> FitDataset:
@@ -232,12 +234,72 @@ def open_run(folder: str | Path, source: LabelSource) -> FitSpec:
     return state.spec
 
 
-def is_up_to_date(run: Path, source: LabelSource) -> bool:
-    """Return whether a run's current model was trained on the current labels."""
+def current_dataset(spec: FitSpec, source: LabelSource) -> FitDataset:
+    """Find the label files of a run again, since there may be new ones, or its options may have been edited.
+
+    The window and the folds stay those of the latest fit.
+
+    Raises:
+        UserError: If the labels cannot be read although no video is missing.
+    """
+    options = parse_options(spec.run)
+    dataset = spec.dataset
+    # Finding the files means reading them, which takes seconds in a large study.
+    files = [as_path(file).as_posix() for file in dataset.annotations.values() if file]
+    is_read_alike = (dataset.columns, dataset.classes) == (options.columns, options.classes)
+    if files == [options.labels] and is_read_alike and options.videos in (None, dataset.videos[0]):
+        return dataset
+
+    try:
+        current = infer_dataset(spec.run, options, source)
+    except UserError:
+        # A run that was copied without its videos can still show its results.
+        if are_videos_missing(spec.run):
+            return dataset
+        raise
+    if bool(current.window) != bool(dataset.window):
+        raise UserError(
+            f"The labels of {spec.run} now describe a different kind of video. Run `flowdistill fit` on it."
+        )
+    return current.model_copy(update={"window": dataset.window, "cross_validation": dataset.cross_validation})
+
+
+def are_videos_missing(run: Path) -> bool:
+    """Return whether any video of the last fit is no longer at its path."""
+    resolve = path_resolver(run)
+    return any(not as_path(resolve(path)).exists() for path in LastFit.read(run).files)
+
+
+def inputs_version(run: Path, dataset: FitDataset) -> list[tuple[str, int, int]]:
+    """List the path, size and modification time of the files that the results of a run depend on.
+
+    These include the files that may have been added to a local folder of labels. The list is quick to compute.
+    """
+    layout = RunLayout(run)
+    paths: list[str | Path | None] = [layout.config(), layout.state(), run / FUSION, dataset.sheet, dataset.regions]
+    paths += dataset.annotations.values()
+    paths += map(path_resolver(run), LastFit.read(run).files) if dataset.window else []
+    labels = as_path(parse_options(run).labels)
+    if not is_remote(labels) and labels.is_dir():
+        paths += [*label_files(labels), *labels.parent.glob("*.[ct]sv")]
+        paths += FileIndex([str(labels)]).files() if dataset.window else []
+    files = [Path(path) for path in paths if path and not is_remote(path) and Path(path).is_file()]
+    return [(str(file), *file_identity(file)) for file in files]
+
+
+def is_up_to_date(run: Path, source: LabelSource, dataset: FitDataset | None = None) -> bool:
+    """Return whether a run's current model was trained on the current labels.
+
+    Args:
+        run: The absolute path of the run.
+        source: Supplies the labels.
+        dataset: The result of ``current_dataset``, if the caller has it.
+    """
     state = RunState.read(run)
     if state is None or not (run / FUSION).is_file():
         return False
-    has_same_labels = state.spec.labels_digest == _labels_digest(state.spec.dataset, source)
+    dataset = dataset or current_dataset(state.spec, source)
+    has_same_labels = state.spec.labels_digest == _labels_digest(dataset, source)
     return has_same_labels and state.model == file_digest(run / FUSION)
 
 

@@ -129,7 +129,6 @@ class _Observation:
 def _rows(observations: Sequence[_Observation], mapping: Mapping[str, str], notes: LabelNotes) -> Iterator[Row]:
     """List the rows of all observations. The files of a playlist share a session."""
     label_parts = _label_parts(mapping)
-    coded_files = {file for observation in observations if observation.events for file in observation.files}
     links: dict[str, str] = {}
     for observation in observations:
         if len(observation.files) > 1:
@@ -151,12 +150,12 @@ def _rows(observations: Sequence[_Observation], mapping: Mapping[str, str], note
                 )
 
         # A video that nobody has coded yet can be coded in `review`.
-        if observation.events or (observation.files and coded_files.isdisjoint(observation.files)):
+        if observation.events or observation.files:
             group = observation.variables.get("group", "")
             for row in observation.rows(group, label_parts, uses_subjects=mapping.get("subject") != ""):
                 yield row._replace(session=links.get(observation.files[0], ""))
         else:
-            notes.warn("Observations without a video or without events are left out: {}.", observation.name)
+            notes.warn("Observations without a video are left out: {}.", observation.name)
 
 
 def read_project(path: Path, mapping: Mapping[str, str], notes: LabelNotes) -> Iterator[Row]:

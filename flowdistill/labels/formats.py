@@ -57,6 +57,7 @@ def _tiers_by_coder(
     """Group ELAN's tiers by their annotator if several annotators coded the same class of the same participant."""
     grouped: dict[str, dict[str, Sequence[tuple[Span, str]]]] = defaultdict(dict)
     annotators = defaultdict(set)
+    has_free_tier = False
     for tier, annotations in tiers.items():
         annotator = (attributes[tier].get("ANNOTATOR") or "").strip()
         grouped[annotator][tier] = annotations
@@ -64,13 +65,22 @@ def _tiers_by_coder(
             if not event.is_event:
                 continue
             label = classes.rename(event.label)
+            has_free_tier |= event.label != tier
             if label:
                 annotators[attributes[tier].get("PARTICIPANT") or "", label].add(annotator)
+
+    # An annotator whose tiers are all empty saw nothing, unless those tiers are for other classes or participants.
+    for annotator, own_tiers in grouped.items():
+        for tier in own_tiers if annotator and not any(own_tiers.values()) else ():
+            for (participant, label), names in annotators.items():
+                is_same_class = has_free_tier or classes.rename(tier) == label
+                if is_same_class and participant == (attributes[tier].get("PARTICIPANT") or ""):
+                    names.add(annotator)
 
     is_repeated = any(len(names) > 1 for names in annotators.values())
     if not is_repeated or any("" in names for names in annotators.values()):
         return {row.rater: tiers}
-    return {annotator: own_tiers for annotator, own_tiers in grouped.items() if any(own_tiers.values())}
+    return {annotator: own_tiers for annotator, own_tiers in grouped.items() if annotator or any(own_tiers.values())}
 
 
 def _read_elan(path: Path, mapping: Mapping[str, str], notes: LabelNotes, classes: ClassMap) -> Iterator[Row]:

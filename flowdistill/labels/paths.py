@@ -3,9 +3,10 @@
 The answer depends only on the path, the options and the files that exist now, and never on the history of a run.
 """
 
+import os
 import re
-from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Sequence
+from itertools import product
 from pathlib import Path, PureWindowsPath
 
 from flowdistill.runs.dataset import FitDataset
@@ -15,6 +16,7 @@ from pipeline_lib.datasets.matching import RAW_SUFFIXES, split_suffix, video_ste
 from pipeline_lib.datasets.table_paths import TableIndex, path_parts, table_folders
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.platforms import shell_command
+from pipeline_lib.utils.storage import is_remote
 
 _UPLOAD_PREFIX = re.compile(r"^[0-9a-f]{8}-")
 
@@ -43,28 +45,57 @@ def unconfirmed_match(name: str, file: str) -> str:
     )
 
 
-def number_twins(contents: Mapping[str, str]) -> dict[str, str]:
-    """Append ``#2``, ``#3`` and so on to the digests of identical files, so that each can have labels of its own."""
-    numbered = {}
-    counts: Counter[str] = Counter()
-    for file, content in sorted(contents.items()):
-        counts[content] += 1
-        numbered[file] = f"{content}#{counts[content]}" if counts[content] > 1 else content
-    return numbered
+def pair_paths(first: Sequence[str], second: Sequence[str]) -> dict[int, int]:
+    """Pair two lists of the paths of identical files, and map each index in ``first`` to one in ``second``.
+
+    Paths with a longer common end are paired first, and the others in their given order.
+    """
+    candidates = sorted(
+        product(range(len(first)), range(len(second))), key=lambda pair: -shared_tail(first[pair[0]], second[pair[1]])
+    )
+    pairs: dict[int, int] = {}
+    for index, other_index in candidates:
+        if index not in pairs and other_index not in pairs.values():
+            pairs[index] = other_index
+    return pairs
+
+
+def label_folders(dataset: FitDataset) -> list[str]:
+    """List the local folders in which the paths of a dataset are looked up before its folders of videos."""
+    if not dataset.is_relocated:
+        return table_folders(dataset)
+    files = [file for file in [*dataset.annotations.values(), dataset.sheet] if file and not is_remote(file)]
+    return list(dict.fromkeys(Path(file).parent.as_posix() for file in files))
 
 
 class VideoIndex(TableIndex):
-    """The videos of a run."""
+    """The videos of a run. A path that exists is never relocated, even if it leads out of the roots."""
 
     @classmethod
     def of(cls, dataset: FitDataset) -> "VideoIndex":
         """Index the videos of a dataset."""
-        return cls(dataset.videos, dataset.is_relocated, table_folders(dataset))
+        return cls(dataset.videos, dataset.is_relocated, label_folders(dataset))
 
     @property
     def new_folder(self) -> str:
         """The folder that was given with ``--videos``, or an empty string."""
         return self.roots[0] if self.is_relocated else ""
+
+    def as_written(self, name: str) -> str | None:
+        """Return the file at a path that would otherwise be relocated, if there is one."""
+        for base in self.bases if self.is_relocated else ():
+            path = Path(os.path.normpath(Path(base, name.replace("\\", "/"))))
+            if path.is_file():
+                return path.as_posix()
+        return None
+
+    def relocated(self, name: str) -> str | None:
+        """Find a path in the first root by dropping its leading folders, unless it exists ``as_written``."""
+        return None if self.as_written(name) else super().relocated(name)
+
+    def find(self, name: str, labels: Sequence[str] = ()) -> str | None:
+        """Find a video ``as_written``, or else as ``TableIndex.find`` does."""
+        return self.as_written(name) or super().find(name, labels)
 
     def relocate_regions(self, regions: Regions) -> dict[str, list[Region]]:
         """Key the regions of ``relocated`` videos by the absolute paths of those videos."""

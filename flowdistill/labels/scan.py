@@ -12,7 +12,7 @@ from flowdistill.frames.durations import probe_duration
 from flowdistill.labels import boris
 from flowdistill.labels.formats import TABLE_SUFFIXES, read_rows
 from flowdistill.labels.listing import listed_video
-from flowdistill.labels.paths import VideoIndex
+from flowdistill.labels.paths import VideoIndex, label_folders
 from flowdistill.labels.source import LABEL_FILES, LabelSource
 from flowdistill.labels.timed_tables import video_beside
 from flowdistill.runs.dataset import FitDataset
@@ -105,6 +105,21 @@ class DatasetScan:
         return ""
 
 
+def _warn_of_unmoved_videos(scan: DatasetScan) -> None:
+    """Say which videos are not taken from the folder of ``--videos``, because their paths exist as written."""
+    index = VideoIndex([], is_relocated=True, bases=label_folders(scan.dataset))
+    files = [recording.file for recording in scan.recordings]
+    if not files:
+        files = list(filter(None, (index.as_written(video.names[0]) for video in scan.videos)))
+    for file in files:
+        if not as_path(file).is_relative_to(scan.dataset.videos[0]):
+            scan.notes.warn(
+                "Some videos are not taken from the folder of --videos, because their paths exist: {}. To use copies "
+                "of them instead, run `flowdistill relink RUN FOLDER`.",
+                file,
+            )
+
+
 def read_dataset(dataset: FitDataset, source: LabelSource = LABEL_FILES) -> DatasetScan:
     """Read the labels of a configured dataset, without splitting it."""
     # With the fraction set to 0, every validation video comes from the user's own split.
@@ -117,10 +132,12 @@ def read_dataset(dataset: FitDataset, source: LabelSource = LABEL_FILES) -> Data
         scan = DatasetScan(dataset, videos, notes, recordings)
         if "label" in notes.columns.values():
             refuse_joined_labels(scan.classes)
-        return scan
-
-    listing = read_listing(unsplit)
-    return DatasetScan(dataset, listing.videos, listing.notes)
+    else:
+        listing = read_listing(unsplit)
+        scan = DatasetScan(dataset, listing.videos, listing.notes)
+    if dataset.is_relocated:
+        _warn_of_unmoved_videos(scan)
+    return scan
 
 
 def with_edits(scan: DatasetScan, manifest_folder: Path) -> DatasetScan:

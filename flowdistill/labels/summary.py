@@ -188,7 +188,7 @@ def describe_labels(scan: DatasetScan, source: Path) -> str:
     regions = dict.fromkeys(video.region.name for video in scan.videos if video.region)
     index = VideoIndex.of(scan.dataset)
     origin = scan.notes.format
-    if origin == "no labels" and scan.dataset.codings and Path(scan.dataset.codings).exists():
+    if origin == "no labels" and scan.dataset.codings and any(Path(scan.dataset.codings).glob("*.json")):
         origin = "labeled in review"
 
     lines = [

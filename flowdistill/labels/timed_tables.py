@@ -30,8 +30,8 @@ from pipeline_lib.datasets.times import parse_time, stated_unit, time_role
 from pipeline_lib.utils.errors import UserError, first_few
 
 EMPTY_FILE = (
-    "Files without any annotation count as not scored: {}. If nothing happens in a recording, mark the time that you "
-    "watched with the label `annotated`."
+    "Files without any annotation count as not scored, unless they repeat another coder's work: {}. If nothing happens "
+    "in a recording, mark the time that you watched with the label `annotated`."
 )
 _FRAME_ROLES = {"first_frame": "start", "last_frame": "end", "frame": "time"}
 _TOGGLE = re.compile(r"(?i)(?:.*[ _-])?(?:(start|begin|on|onset)|(stop|end|off|offset))")

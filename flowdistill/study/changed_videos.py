@@ -4,14 +4,15 @@ import logging
 from collections.abc import Mapping
 from pathlib import Path
 
-from flowdistill.labels.paths import shared_tail
 from flowdistill.runs.layout import RunLayout
-from flowdistill.runs.options import KnownVideo, LastFit
+from flowdistill.runs.options import KnownVideo, LastFit, absolute_path
 from flowdistill.study.codings.base import REPLACED_ERROR
 from flowdistill.study.codings.file_format import LENGTH_TOLERANCE_SECONDS
 from flowdistill.study.codings.store import CodingStore
+from flowdistill.study.thumbnails import ThumbnailStore, compare_video
 from pipeline_lib.utils.errors import UserError, first_few
 from pipeline_lib.utils.platforms import shell_command
+from pipeline_lib.video.probe import Probe
 
 logger = logging.getLogger(__name__)
 
@@ -24,6 +25,13 @@ def has_same_length(first: float | None, second: float | None, fps: float | None
     return first is None or second is None or abs(first - second) <= tolerance
 
 
+def describe_file(content: str, probe: Probe) -> KnownVideo:
+    """Describe a file as the record of a fit would."""
+    seconds = round(probe.start_offset + probe.seconds, 6) if probe.seconds else None
+    size = (probe.width, probe.height) if probe.width and probe.height else None
+    return KnownVideo(content=content, seconds=seconds, size=size)
+
+
 def check_changes(run: Path, videos: Mapping[str, KnownVideo]) -> None:
     """Compare the videos of a fit with those of the last fit.
 
@@ -34,21 +42,20 @@ def check_changes(run: Path, videos: Mapping[str, KnownVideo]) -> None:
     before = LastFit.read(run).files
     contents = {video.content for video in videos.values()}
     former_paths = {video.content: path for path, video in before.items()}
-    vanished = [path for path, video in before.items() if video.content not in contents and video.is_coded]
     records = CodingStore(RunLayout(run).codings()).video_records
     stranded = {record.video.content for record in records if record.has_labels} - contents
+    thumbnails = ThumbnailStore(RunLayout(run).codings())
 
     swapped = []
     replaced = []
     changed = []
+    different = []
     for path, video in videos.items():
         if video.content in former_paths:
-            is_reused = path in before and before[path].content.partition("#")[0] != video.content.partition("#")[0]
+            is_reused = path in before and before[path].content != video.content
             swapped += [f"{path} was {former_paths[video.content]}"] if is_reused else []
             continue
-        # The whole folder may have been moved as well.
-        moved = [old for old in vanished if old not in videos and shared_tail(old, path)]
-        old = before.get(path) or (before[moved[0]] if len(moved) == 1 else None)
+        old = before.get(path)
         if old is None:
             continue
         name = Path(path).name
@@ -57,11 +64,16 @@ def check_changes(run: Path, videos: Mapping[str, KnownVideo]) -> None:
         # A coding remembers the name that its video had at the last edit, which may be older than the last fit.
         if old.content in stranded:
             replaced.append(description)
-        elif old.is_coded and video.is_coded and not is_same_length:
-            changed.append(description)
+        elif old.is_coded and video.is_coded:
+            if not is_same_length:
+                changed.append(description)
+            elif compare_video(thumbnails.get(old.content), absolute_path(path, run)) == "different":
+                different.append(name)
 
     if swapped:
         logger.warning(f"Videos have changed names since the last fit: {first_few(swapped)}. Check your label file.")
+    if different:
+        logger.warning(f"Videos show other images than at the last fit: {first_few(different)}. Check their labels.")
     if replaced:
         raise UserError(REPLACED_ERROR.format(first_few(replaced)))
     if changed:

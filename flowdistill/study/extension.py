@@ -7,7 +7,8 @@ from flowdistill.fitting.evaluation import FitEvaluation
 from flowdistill.fitting.extension import Extension, Measures
 from flowdistill.labels.source import ClipFile, ClipLabels, RecordingLabels
 from flowdistill.runs.dataset import FitDataset
-from flowdistill.runs.options import KnownVideo
+from flowdistill.runs.options import KnownVideo, absolute_path
+from flowdistill.runs.spec import FitSpec
 from flowdistill.study.changed_videos import check_changes
 from flowdistill.study.codings.base import MISSING_CLASS_WARNING
 from flowdistill.study.codings.clips import ClipCodings
@@ -15,6 +16,8 @@ from flowdistill.study.codings.file_format import CodedVideo
 from flowdistill.study.codings.recordings import RecordingCodings
 from flowdistill.study.codings.store import CodingStore
 from flowdistill.study.label_files.reading import read_label_files
+from flowdistill.study.row_versions import RowVersions
+from flowdistill.study.thumbnails import ThumbnailStore
 from flowdistill.temporal.timeline import Timeline
 from pipeline_lib.datasets.schema import LabelNotes, ListedVideo
 
@@ -65,6 +68,15 @@ class StudyExtension(Extension):
     def check_videos(self, run: Path, videos: Mapping[str, KnownVideo]) -> None:
         """Refuse videos that have been replaced since they were coded."""
         check_changes(run, videos)
+
+    def remember(self, spec: FitSpec, videos: Mapping[str, KnownVideo]) -> None:
+        """Keep the versions of the sheet's rows and thumbnails of the recordings, for ``merge`` and ``relink``."""
+        RowVersions(spec.layout.codings()).update(spec.dataset)
+        thumbnails = ThumbnailStore(spec.layout.codings())
+        for path, video in videos.items():
+            # Only recordings have a size. Clips are too many, so they get thumbnails when they are labeled on the page.
+            if video.size:
+                thumbnails.remember(video.content, absolute_path(path, spec.run))
 
     def measures(
         self, manifest: Path, classes: Sequence[str], timelines: Iterable[Timeline | None], evaluation: FitEvaluation

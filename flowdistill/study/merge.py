@@ -1,36 +1,54 @@
 """Add the work that was done in another copy of a run (``flowdistill merge``).
 
-The other copy is only read. If there is a conflict that the user has not decided, nothing is changed.
+Whole records are merged: one coder's coding of one observation, one row of the sheet, or the regions of one video. They
+are matched by the footage that they describe, never by the names of files or regions. The other copy is only read. If
+there is a conflict that the user has not decided, nothing is changed.
 """
 
-from collections import Counter
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
-from itertools import product
-from pathlib import Path, PureWindowsPath
-from typing import Literal, NamedTuple, TypeVar
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from functools import partial
+from pathlib import Path
+from typing import Literal
 
-from flowdistill.fitting.run_state import open_run
+from flowdistill.labels.paths import ends_alike
 from flowdistill.runs.layout import RunLayout
-from flowdistill.runs.options import LastFit, parse_options, path_resolver, refuse_edit_log
-from flowdistill.study.cells import Cell, CellHistory, cell_keys, describe_regions, regions_key
+from flowdistill.runs.options import FitOptions, parse_options, refuse_edit_log
 from flowdistill.study.changed_videos import has_same_length
 from flowdistill.study.codings.base import Codings, assign_styles
 from flowdistill.study.codings.edits import Edit, rename_labels
-from flowdistill.study.codings.file_format import CodedVideo, CodingRecord, Settings, VideoRecord
-from flowdistill.study.codings.reconcile import common_versions, describe_versions, reconcile, with_both_histories
-from flowdistill.study.codings.store import CodingStore
-from flowdistill.study.relink import Link, corrected_regions
+from flowdistill.study.codings.file_format import CodingRecord, Settings, VideoRecord
+from flowdistill.study.codings.reconcile import describe_versions, pair_records, reconcile, with_both_histories
+from flowdistill.study.codings.store import CodingStore, archive_file
+from flowdistill.study.counterparts import Counterpart, Counterparts
 from flowdistill.study.review.session import Session
-from flowdistill.study.sheet import Sheet, column_role, read_sheet, write_sheet
-from flowdistill.temporal.regions import Region, Regions, names_video, read_regions, regions_for, write_regions
-from pipeline_lib.datasets.matching import video_stem
-from pipeline_lib.utils.errors import UserError
+from flowdistill.study.row_versions import (
+    RowVersions,
+    Version,
+    by_meaning,
+    describe_boxes,
+    describe_row,
+    regions_key,
+    row_keys,
+)
+from flowdistill.study.sheet import RowPlace, Sheet, format_sheet, locate_rows, read_sheet, write_sheet
+from flowdistill.study.thumbnails import ThumbnailStore
+from flowdistill.temporal.regions import (
+    ALL_VIDEOS,
+    Region,
+    format_regions,
+    names_video,
+    pair_regions,
+    read_regions,
+    write_regions,
+)
+from pipeline_lib.datasets.table_paths import path_parts
+from pipeline_lib.utils.errors import UserError, first_few
 from pipeline_lib.utils.platforms import relative_path
 from pipeline_lib.utils.storage import is_remote
 
 Side = Literal["ours", "theirs"]
-Video = TypeVar("Video")
+_ADD_VIDEOS = "Copy those videos into your folder of videos, under names that are not in use, and merge again."
 
 
 @dataclass
@@ -41,7 +59,7 @@ class MergeReport:
         choices: The side to keep in each conflict, by its number, which counts from 1.
         changes: A description of each change to this copy.
         conflicts: A description of each conflict.
-        warnings: The files of the other copy that could not be merged.
+        warnings: The work in the other copy that could not be merged, or that was matched despite its names.
         is_saved: Whether the changes were made, which requires a choice for every conflict.
     """
 
@@ -125,238 +143,315 @@ def _merge_settings(codings: Codings, theirs: Settings, names: Mapping[str, str]
         codings.store.put(ours.model_copy(update=changes))
 
 
-def _with_copies(videos: dict[str, Video], copies: Collection[tuple[str, str]]) -> dict[str, Video]:
-    """Add the digest of every known copy to a mapping from digests to videos. Either run may have been relinked."""
-    num_videos = 0
-    while num_videos < len(videos):
-        num_videos = len(videos)
-        for pair in copies:
-            for known, other in (pair, pair[::-1]):
-                if known in videos:
-                    videos.setdefault(other, videos[known])
-    return videos
+def _merge_record(
+    store: CodingStore, ours: VideoRecord | None, theirs: VideoRecord, coded_seconds: float | None, report: MergeReport
+) -> VideoRecord | None:
+    """Merge one record, which was coded on a video of ``coded_seconds``. Return it if it still has to be stored."""
+    own = ours or theirs.emptied()
+    choices = []
 
+    def takes_theirs(difference: str) -> bool:
+        choices.append(report.takes_theirs(f"{theirs.title}: {difference}"))
+        return choices[-1]
 
-def _common_base(
-    codings: Codings, other: CodingStore, ours: VideoRecord, theirs: VideoRecord, videos: Mapping[str, CodedVideo]
-) -> CodingRecord | None:
-    """Find a coding as it was before the copies diverged. Its video and its classes may have changed since."""
-    versions = common_versions(ours, theirs)
-    if versions in ({}, ours.versions, theirs.versions):
+    is_new_work = theirs.has_labels and not own.descends_from(theirs)
+    if is_new_work and not has_same_length(coded_seconds, theirs.video.seconds):
+        lengths = f"the video lasts {theirs.video.seconds:.2f} s here, but {coded_seconds:.2f} s there"
+        chosen = theirs if takes_theirs(f"{describe_versions(own, theirs)}; {lengths}") else own
+        record = with_both_histories(chosen, own, theirs)
+    else:
+        record = reconcile(ours, theirs, takes_theirs) if ours else theirs
+
+    if choices:
+        store.archive(own if choice else theirs for choice in set(choices))
+        # A decision is a change of its own, so that it prevails when it is merged back.
+        store.put(record)
+        report.changes.append(f"{theirs.title} has the version that you chose.")
         return None
-    contents = [content for content, video in videos.items() if video.content == ours.video.content]
-    former_names = codings.store.settings.former_names
-    names = {old: new for old, new in former_names.items() if old not in codings.classes}
-    for store, content in product((codings.store, other), contents):
-        base = store.base(ours.key._replace(video=ours.key.video._replace(content=content)), versions)
-        if base:
-            return base.renamed(names).attached_to(theirs.video)
-    return None
+    if not record.has_same_content(own):
+        report.changes.append(f"{theirs.title} was {'updated' if ours else 'added'}.")
+    return record if record != ours else None
 
 
-def _merge_records(codings: Codings, other: CodingStore, names: Mapping[str, str], report: MergeReport) -> None:
-    store = codings.store
-    videos = _with_copies(codings.video_files, store.settings.copies)
-    merged = {}
+def _merge_records(
+    store: CodingStore, other: CodingStore, counterparts: Counterparts, names: Mapping[str, str], report: MergeReport
+) -> None:
+    """Attach the other copy's records to this copy's files, and merge each with its counterpart."""
+    records = []
+    coded_seconds = {}
+    left_out = []
     for theirs in sorted(other.video_records, key=lambda record: record.title):
-        coded_seconds = theirs.video.seconds
-        theirs = theirs.renamed(names).attached_to(videos.get(theirs.video.content, theirs.video))
-        ours = store.records.get(theirs.key)
-        assert not isinstance(ours, Settings)
+        record = theirs.renamed(names)
+        file = counterparts.of_record(theirs)
+        if file:
+            record = record.attached_to(file.video)
+            if isinstance(record, CodingRecord):
+                record = record.model_copy(update={"twin": file.twin})
+        elif counterparts.would_be_mistaken(theirs):
+            left_out += [theirs.title] if theirs.has_labels else []
+            continue
+        records.append(record)
+        coded_seconds[record.video.content, record.key.twin] = theirs.video.seconds
 
-        record: VideoRecord | None = theirs
-        if ours:
-            record = reconcile(ours, theirs, _common_base(codings, other, ours, theirs, videos))
-            if not ours.descends_from(theirs):
-                store.keep_base(theirs)
-        is_other_length = not has_same_length(coded_seconds, theirs.video.seconds)
-        if record is None or (is_other_length and record.has_labels and not (ours and ours.descends_from(theirs))):
-            ours = ours or theirs.emptied()
-            difference = describe_versions(ours, theirs) or "the bouts agree, but not their sources or unknown classes"
-            if is_other_length:
-                difference += f"; the video lasts {theirs.video.seconds:.2f} s here, but {coded_seconds:.2f} s there"
-            takes_theirs = report.takes_theirs(f"{theirs.title}: {difference}")
-            store.archive([ours if takes_theirs else theirs])
-            # A decision is a change of its own, so that it prevails when it is merged back.
-            store.put(with_both_histories(theirs if takes_theirs else ours, ours, theirs))
-            report.changes.append(f"{theirs.title} has the version of {'the other' if takes_theirs else 'this'} copy.")
-        elif record != ours:
-            merged[record.key] = record
-            if not record.has_same_content(ours or record.emptied()):
-                report.changes.append(f"{theirs.title} was {'updated' if ours else 'added'}.")
+    merged = {}
+    for ours, theirs in pair_records(store.video_records, records):
+        changed = _merge_record(store, ours, theirs, coded_seconds[theirs.video.content, theirs.key.twin], report)
+        if changed:
+            merged[changed.key] = changed
     store.replace(merged)
+    if left_out:
+        report.warnings.append(
+            f"Some labels were not merged, because this copy lacks their video or has different images under its name: "
+            f"{first_few(left_out)}. {_ADD_VIDEOS}"
+        )
 
 
-def _links(run: Path, other: Path, copies: Collection[tuple[str, str]]) -> list[Link]:
-    """Pair the videos of the other copy with the files of this one, whose names and frame sizes may differ."""
-    our_path, their_path = path_resolver(run), path_resolver(other)
-    ours = {video.content: (our_path(path), video) for path, video in LastFit.read(run).files.items()}
-    ours = _with_copies(ours, copies)
-    theirs = LastFit.read(other).files
-    return [Link(their_path(path), one, *ours[one.content]) for path, one in theirs.items() if one.content in ours]
-
-
-def _by_unique_stem(files: Iterable[tuple[str, str]]) -> dict[str, str]:
-    """Map the stem of the first path in each pair to the second path, unless several pairs have that stem."""
-    stems = [(Path(name).stem, file) for name, file in files]
-    counts = Counter(stem for stem, _ in stems)
-    return {stem: file for stem, file in stems if counts[stem] == 1 and not is_remote(file)}
-
-
-def _named_files(cell: str, stems: Mapping[str, str], folder: Path) -> str:
-    """Spell the videos in a cell of a sheet as this copy's files, relative to ``folder``."""
-    names = []
-    for name in map(str.strip, cell.split("|")):
-        file = stems.get(video_stem(PureWindowsPath(name).name))
-        names.append(relative_path(file, folder) if file else name)
-    return "|".join(names)
-
-
-def _row_positions(sheet: Sheet, stems: Mapping[str, str], folder: Path) -> dict[tuple[str, str, int], int]:
-    """Key the position of each row by its files and region. The trials of one video are numbered in order."""
-    positions = {}
-    counts: Counter[tuple[str, str]] = Counter()
-    for position, row in enumerate(sheet.rows):
-        cells = {column_role(column): cell for column, cell in row.items()}
-        place = (_named_files(cells["file"], stems, folder), cells.get("region", ""))
-        counts[place] += 1
-        positions[*place, counts[place]] = position
-    return positions
-
-
-def _merge_cell(ours: Cell, theirs: Cell, name: str, report: MergeReport) -> Cell:
-    """Keep the newer version of a cell. If both copies have changed it, the user has to choose."""
-    if ours.value == theirs.value or ours.is_newer_than(theirs):
-        return ours.with_changes_of(theirs)
+def _newer_version(ours: Version, theirs: Version, conflict: str, report: MergeReport) -> tuple[bool, Version]:
+    """Decide between two different versions, and return whether theirs wins, and the winner with both histories."""
+    if ours.is_newer_than(theirs):
+        return False, ours
     if theirs.is_newer_than(ours):
-        return theirs
-    difference = f"this copy has {ours.value or 'nothing'}; the other copy has {theirs.value or 'nothing'}"
-    chosen = theirs if report.takes_theirs(f"the {name}: {difference}") else ours
+        return True, theirs
+    takes_theirs = report.takes_theirs(conflict)
     # A decision is a change of its own, so that it prevails in every later merge, in either direction.
-    return ours.with_changes_of(theirs).changed_to(chosen.value)
+    return takes_theirs, ours.with_changes_of(theirs).changed_to(theirs.value if takes_theirs else ours.value)
 
 
-class _Histories(NamedTuple):
-    """The histories of the cells in both copies. A merge updates ``ours``."""
-
-    ours: CellHistory
-    theirs: CellHistory
+def _difference(ours: str, theirs: str) -> str:
+    return f"this copy has {ours or 'nothing'}; the other copy has {theirs or 'nothing'}"
 
 
-def _merge_sheets(
-    ours: Sheet,
-    theirs: Sheet,
-    histories: _Histories,
-    files: Collection[str],
-    links: Iterable[Link],
-    report: MergeReport,
-) -> Sheet:
-    """Add the other sheet's rows, columns and newer cells. ``files`` are the videos of this study."""
-    # The other copy may keep the same videos in a different folder, or under different names.
-    stems = _by_unique_stem((file, file) for file in files)
-    their_stems = _by_unique_stem((link.old_path, link.path) for link in links) | stems
-    columns = {column_role(column) or column.lower(): column for column in ours.columns}
-    spellings = {name: columns.setdefault(column_role(name) or name.lower(), name) for name in theirs.columns}
-    empty = dict.fromkeys(columns.values(), "")
-    merged = Sheet(ours.path, list(empty), [empty | row for row in ours.rows])
+def _with_our_names(theirs: Sequence[Region], ours: Sequence[Region]) -> list[Region]:
+    """Give each of their regions the name that its box has in this copy, to which our sheet and label files refer."""
+    pairs = pair_regions(theirs, ours)
+    names = {index: ours[our_index].name for index, our_index in pairs.items()}
+    for index, region in enumerate(theirs):
+        name = region.name
+        while index not in names and name in names.values():
+            name += "+"
+        names.setdefault(index, name)
+    return [region._replace(name=names[index]) for index, region in enumerate(theirs)]
 
-    positions = _row_positions(merged, stems, ours.path.parent)
-    their_positions = _row_positions(theirs, their_stems, ours.path.parent)
-    names = {place: " ".join(filter(None, place[:2])) for place in their_positions}
-    for place, their_position in their_positions.items():
-        if place not in positions:
-            positions[place] = len(merged.rows)
-            cells = {spellings[column]: cell for column, cell in theirs.rows[their_position].items()}
-            merged.rows.append(empty | cells | {columns["file"]: place[0]})
-            report.changes.append(f"The sheet has a new row for {names[place]}.")
 
-    keys, their_keys = list(cell_keys(merged)), list(cell_keys(theirs))
-    for place, their_position in their_positions.items():
-        row = merged.rows[positions[place]]
-        for their_column, their_value in theirs.rows[their_position].items():
-            if column_role(their_column) in ("file", "region"):
+class _StudyFiles:
+    """Merges the regions and the sheet of another copy into those of a run, in memory until ``save`` is called.
+
+    Args:
+        session: The run that receives the work.
+        other: The layout of the other copy.
+        options: The options of the other copy, if it came with them.
+        counterparts: The file in this copy for each video of the other.
+        report: Receives the changes and the conflicts.
+    """
+
+    def __init__(
+        self,
+        session: Session,
+        other: RunLayout,
+        options: FitOptions | None,
+        counterparts: Counterparts,
+        report: MergeReport,
+    ) -> None:
+        self._session = session
+        self._index = session.video_index()
+        self._counterparts = counterparts
+        self._report = report
+        self._versions = RowVersions(session.store.folder)
+        self._their_versions = RowVersions(other.codings())
+        self._their_folder = options.videos if options and options.videos else ""
+        self._writers: dict[Path, Callable[[], None]] = {}
+        self._discarded: list[tuple[str, bytes]] = []
+
+        self._sheet_path = Path(session.dataset.sheet or "")
+        self._regions_path = Path(session.dataset.regions or "")
+        self._their_sheet_path = Path(options.sheet) if options and options.sheet else other.sheet()
+        self._their_regions_path = Path(options.regions) if options and options.regions else other.regions()
+        self._regions = read_regions(self._regions_path) if self._regions_path.is_file() else {}
+        self._their_regions = read_regions(self._their_regions_path) if self._their_regions_path.is_file() else {}
+
+        pairs = [(self._their_sheet_path, self._sheet_path), (self._their_regions_path, self._regions_path)]
+        for theirs, ours in pairs:
+            if theirs.parent != other.run and (not theirs.is_file() or theirs.resolve() == ours.resolve()):
+                report.warnings.append(
+                    f"The other copy keeps {theirs.name} outside its folder, and did not come with its own version. "
+                    "If that file was edited there, get the whole project folder, and merge the run inside it."
+                )
+
+    def _our_key(self, file: str) -> str | None:
+        """Return the path under which this copy lists regions of their own for a file, if it does."""
+        keys = [key for key in self._regions if key and names_video(self._index.relocated(key) or key, file)]
+        return max(keys, key=len, default=None)
+
+    def _our_regions(self, file: str) -> list[Region]:
+        return self._regions.get(self._our_key(file) or ALL_VIDEOS, [])
+
+    def _their_key(self, their_path: str) -> str:
+        """Return the path under which the other copy lists the regions of one of its videos."""
+        keys = [key for key in self._their_regions if key and names_video(key, their_path)]
+        if not keys and self._their_folder:
+            keys = [
+                key
+                for key in self._their_regions
+                if key and ends_alike(key, relative_path(their_path, self._their_folder))
+            ]
+        return max(keys, key=len, default=ALL_VIDEOS)
+
+    def _scaled_regions(self, their_path: str, file: Counterpart) -> list[Region]:
+        """Return the regions of a video of the other copy, in the pixels of this copy's file."""
+        size = self._counterparts.their_videos[their_path].size
+        regions = self._their_regions.get(self._their_key(their_path), [])
+        return [region.scaled(size, file.video.size) for region in regions]
+
+    def _merge_boxes(self, key: str, ours: list[Region], their_key: str, theirs: list[Region]) -> None:
+        """Merge the regions of one video, or of all videos. ``theirs`` have been scaled to this copy's files."""
+        name = f"regions of {key or 'all videos'}"
+        our_version = self._versions.current(regions_key(key), describe_boxes(ours))
+        their_value = describe_boxes(self._their_regions[their_key])
+        their_version = self._their_versions.current(regions_key(their_key), their_value)
+        renamed = _with_our_names(theirs, ours)
+        if renamed != theirs:
+            pairs = [f"{old.name} is {new.name}" for old, new in zip(theirs, renamed, strict=True) if old != new]
+            self._report.warnings.append(
+                f"The other copy has different names for the {name}: its {', and its '.join(pairs)} here. Its codings "
+                "and rows were matched by their boxes."
+            )
+        if describe_boxes(theirs) == our_version.value:
+            self._versions.versions[regions_key(key)] = our_version.with_changes_of(their_version)
+            return
+
+        num_conflicts = len(self._report.conflicts)
+        conflict = f"the {name}: {_difference(our_version.value, describe_boxes(theirs))}"
+        takes_theirs, version = _newer_version(our_version, their_version, conflict, self._report)
+        if len(self._report.conflicts) > num_conflicts:
+            self._discarded.append((self._regions_path.name, format_regions({key: ours if takes_theirs else theirs})))
+        if takes_theirs:
+            version = version._replace(value=describe_boxes(theirs))
+            self._regions[key] = renamed
+            self._writers[self._regions_path] = partial(write_regions, self._regions_path, self._regions)
+            self._report.changes.append(f"The {name} are now {version.value}.")
+        self._versions.versions[regions_key(key)] = version
+
+    def merge_regions(self) -> None:
+        """Merge the regions of all videos, and then those of each video that has its own or has been resized."""
+        if not self._their_regions or self._their_regions_path.resolve() == self._regions_path.resolve():
+            return
+        files = {path: self._counterparts.of_path(path) for path in sorted(self._counterparts.their_videos)}
+        scaled = {path: self._scaled_regions(path, file) for path, file in files.items() if file}
+        shared = self._their_regions.get(ALL_VIDEOS)
+        is_resized = any(regions != shared for path, regions in scaled.items() if not self._their_key(path))
+        if shared and not is_resized:
+            self._merge_boxes(ALL_VIDEOS, self._regions.get(ALL_VIDEOS, []), ALL_VIDEOS, shared)
+
+        for path, file in files.items():
+            if file and scaled[path] and (is_resized or self._their_key(path)):
+                key = self._our_key(file.path) or "/".join(path_parts(file.video.name))
+                self._merge_boxes(key, self._our_regions(file.path), self._their_key(path), scaled[path])
+
+    def _translate(self, place: RowPlace | None) -> RowPlace | None:
+        """Express the footage of a row of the other copy in this copy's files and regions, if it has them."""
+        files = list(map(self._counterparts.of_path, place.files)) if place else []
+        paths = tuple(file.path for file in files if file)
+        if place is None or files[0] is None or len(paths) < len(files):
+            return None
+        if not place.region:
+            return place._replace(files=paths)
+
+        theirs = self._scaled_regions(place.files[0], files[0])
+        ours = self._our_regions(paths[0])
+        names = {theirs[index].name: ours[our_index].name for index, our_index in pair_regions(theirs, ours).items()}
+        return place._replace(files=paths, region=names[place.region]) if place.region in names else None
+
+    def _merge_row(self, sheet: Sheet, position: int, their_row: dict[str, str], their_key: str, name: str) -> None:
+        """Merge a row of this copy's ``sheet`` with the row for the same footage, in this copy's columns and paths."""
+        row = sheet.rows[position]
+        key = list(row_keys(sheet))[position]
+        ours = self._versions.current(key, describe_row(row))
+        theirs = self._their_versions.current(their_key, describe_row(their_row))
+        if ours.value == theirs.value:
+            self._versions.versions[key] = ours.with_changes_of(theirs)
+            return
+
+        num_conflicts = len(self._report.conflicts)
+        conflict = f"the row of {name} in the sheet: {_difference(ours.value, theirs.value)}"
+        takes_theirs, version = _newer_version(ours, theirs, conflict, self._report)
+        if len(self._report.conflicts) > num_conflicts:
+            discarded = replace(sheet, rows=[row if takes_theirs else their_row])
+            self._discarded.append((sheet.path.name, format_sheet(discarded)))
+        if takes_theirs:
+            sheet.rows[position] = their_row
+            self._report.changes.append(
+                f"The row of {name} in the sheet now has {version.value or 'only empty cells'}."
+            )
+        # The key of a trial contains its start, which may have changed.
+        self._versions.versions[list(row_keys(sheet))[position]] = version
+
+    def merge_sheet(self) -> None:
+        """Add the other sheet's new rows and columns, and merge the rows that describe the same trial."""
+        if self._their_sheet_path.resolve() == self._sheet_path.resolve():
+            return
+        ours, theirs = read_sheet(self._sheet_path), read_sheet(self._their_sheet_path)
+        columns = by_meaning({column: column for column in ours.columns})
+        for meaning, column in by_meaning({column: column for column in theirs.columns}).items():
+            columns.setdefault(meaning, column)
+        empty = dict.fromkeys(columns.values(), "")
+        sheet = Sheet(ours.path, list(empty), [empty | row for row in ours.rows])
+
+        files = {file for observation in self._session.recordings.observations for file in observation.files}
+        unpaired = dict(enumerate(locate_rows(ours, sorted(files), self._index.new_folder)))
+        their_places = locate_rows(theirs, list(self._counterparts.their_videos), self._their_folder)
+        num_changes = len(self._report.changes)
+        left_out = []
+        for their_row, their_key, their_place in zip(theirs.rows, row_keys(theirs), their_places, strict=True):
+            cells = by_meaning(their_row)
+            place = self._translate(their_place)
+            if place is None:
+                left_out += [f"{cells['file']} {cells.get('region', '')}".strip()] if describe_row(their_row) else []
                 continue
-            column = spellings[their_column]
-            key = keys[positions[place]][column]
-            our_cell = histories.ours.current(key, row[column])
-            their_cell = histories.theirs.current(their_keys[their_position][their_column], their_value)
 
-            name = f"{column} of {names[place]} in the sheet"
-            cell = histories.ours.cells[key] = _merge_cell(our_cell, their_cell, name, report)
-            if cell.value != our_cell.value:
-                row[column] = cell.value
-                report.changes.append(f"The {name} is now {cell.value or 'empty'}.")
-    return merged
+            position = next((index for index, own in unpaired.items() if own and own.overlaps(place)), None)
+            if position is None:
+                cells["file"] = "|".join(
+                    file if is_remote(file) else relative_path(file, ours.path.parent) for file in place.files
+                )
+            else:
+                cells["file"] = sheet.rows[position][columns["file"]]
+                del unpaired[position]
+            if place.region:
+                cells["region"] = place.region
+            row = empty | {columns[meaning]: cell for meaning, cell in cells.items()}
 
+            name = f"{cells['file']} {place.region}".strip()
+            if position is None:
+                sheet.rows.append(row)
+                self._versions.versions[list(row_keys(sheet))[-1]] = self._their_versions.current(
+                    their_key, describe_row(row)
+                )
+                self._report.changes.append(f"The sheet has a new row for {name}.")
+            else:
+                self._merge_row(sheet, position, row, their_key, name)
 
-def _merge_regions(
-    ours: Regions, theirs: Regions, histories: _Histories, files: Collection[str], report: MergeReport
-) -> dict[str, Sequence[Region]]:
-    merged = dict(ours)
-    for path, regions in theirs.items():
-        name = f"regions of {path or 'all videos'}"
-        their_cell = histories.theirs.current(regions_key(path), describe_regions(regions))
-        own = ours.get(path, [])
-        named = [file for file in files if path and names_video(path, file)]
-        if len(named) == 1:
-            # This copy may spell the path differently, or give the video the regions of all videos.
-            own = regions_for(ours, named[0])
-            path = max((key for key in ours if key and names_video(key, named[0])), key=len, default=path)
-        our_cell = histories.ours.current(regions_key(path), describe_regions(own))
-
-        cell = histories.ours.cells[regions_key(path)] = _merge_cell(our_cell, their_cell, name, report)
-        if cell.value != our_cell.value:
-            merged[path] = regions
-            report.changes.append(f"The {name} are now {cell.value}.")
-    return merged
-
-
-def _merge_study_files(session: Session, other: Path, copies: Collection[tuple[str, str]], report: MergeReport) -> None:
-    """Merge the regions and the sheets. If ``report.is_saved``, write either both files or neither."""
-    dataset = open_run(session.run, session.extension).dataset
-    options = parse_options(other) if RunLayout(other).config().is_file() else None
-    if not dataset.regions or not dataset.sheet:
-        return
-    writers: dict[Path, Callable[[], None]] = {}
-    histories = _Histories(CellHistory(session.store.folder), CellHistory(RunLayout(other).codings()))
-    files = {file for observation in session.recordings.observations for file in observation.files}
-    links = _links(session.run, other, [*session.store.settings.copies, *copies])
-
-    for theirs_at, ours_at in [(options.sheet, dataset.sheet), (options.regions, dataset.regions)] if options else ():
-        if theirs_at and (not Path(theirs_at).is_file() or Path(theirs_at).resolve() == Path(ours_at).resolve()):
-            report.warnings.append(
-                f"The other copy keeps {Path(theirs_at).name} outside its folder, and did not come with its own "
-                "version. If that file was edited there, get the whole project folder, and merge the run inside it."
+        if len(self._report.changes) > num_changes:
+            self._writers[sheet.path] = partial(write_sheet, sheet)
+        if left_out:
+            self._report.warnings.append(
+                f"Some rows of the other sheet were not merged, because this copy lacks their video or region: "
+                f"{first_few(left_out)}. {_ADD_VIDEOS}"
             )
 
-    path = Path(dataset.regions)
-    their_path = Path(options.regions) if options and options.regions else RunLayout(other).regions()
-    ours, theirs = (read_regions(file) if file.is_file() else {} for file in (path, their_path))
-    their_files = list(map(path_resolver(other), LastFit.read(other).files))
-    theirs = corrected_regions(theirs, their_files, links, dataset.videos[0])
-    is_shared = their_path.resolve() == path.resolve()
-    regions = ours if is_shared else _merge_regions(ours, theirs, histories, files, report)
-    if regions != ours:
-        writers[path] = lambda: write_regions(path, regions)
-
-    num_changes = len(report.changes)
-    their_sheet = read_sheet(Path(options.sheet) if options and options.sheet else RunLayout(other).sheet())
-    sheet = _merge_sheets(read_sheet(Path(dataset.sheet)), their_sheet, histories, files, links, report)
-    if len(report.changes) > num_changes:
-        writers[sheet.path] = lambda: write_sheet(sheet)
-
-    if not report.is_saved:
-        return
-    try:
-        if writers:
-            session.replace_sources(writers)
-    except UserError as error:
-        names = " and ".join(path.name for path in writers)
-        raise UserError(
-            f"Nothing was merged, because {names} cannot be combined with the other copy. If the copies contradict "
-            f"each other, correct one of them, and merge again.\n{error}"
-        ) from None
-    histories.ours.save()
+    def save(self) -> None:
+        """Write both files or neither, and keep the versions that the user has decided against in the history."""
+        for name, content in self._discarded:
+            archive_file(self._session.store.folder, name, content)
+        try:
+            if self._writers:
+                self._session.replace_sources(self._writers)
+        except UserError as error:
+            names = " and ".join(path.name for path in self._writers)
+            raise UserError(
+                f"Nothing was merged, because {names} cannot be combined with the other copy. If the copies contradict "
+                f"each other, correct one of them, and merge again.\n{error}"
+            ) from None
+        self._versions.save()
 
 
 def merge_copy(
@@ -367,7 +462,8 @@ def merge_copy(
     Args:
         session: The run that receives the work.
         other: The folder of the other copy. It needs neither videos nor a cache.
-        choose: Takes the number of conflicts, and returns the user's ``MergeReport.choices``.
+        choose: Takes the number of conflicts, and returns the user's ``MergeReport.choices``. Nothing is merged
+            unless they name exactly those conflicts.
 
     Raises:
         UserError: If the other folder holds no work, or if the copies disagree about the classes.
@@ -381,16 +477,36 @@ def merge_copy(
     if kinds and session.labels.kind not in kinds:
         raise UserError(f"{other} is not a copy of this run, because it has labels of {kinds.pop()}.")
 
+    session.refresh()
+    options = parse_options(layout.run) if layout.config().is_file() else None
+    counterparts = Counterparts(session, layout.run, options, theirs)
+
     def run_pass(report: MergeReport) -> MergeReport:
-        _merge_study_files(session, layout.run, theirs.settings.copies, report)
+        if session.labels.kind == "recordings":
+            files = _StudyFiles(session, layout, options, counterparts, report)
+            files.merge_regions()
+            files.merge_sheet()
+            if report.is_saved:
+                files.save()
         with session.store.transaction(session.author, dry_run=not report.is_saved) as step:
             codings = session.labels.codings
             names = _align_classes(codings, theirs, report)
             _merge_settings(codings, theirs.settings, names, report)
-            _merge_records(codings, theirs, names, report)
+            _merge_records(session.store, theirs, counterparts, names, report)
             step.notes += [{"action": "merge", "change": change} for change in report.changes]
         return report
 
     report = run_pass(MergeReport())
+    if report.conflicts:
+        # The choice of regions decides which rows of the sheets describe the same footage, and so can add conflicts.
+        report = run_pass(MergeReport(choose(len(report.conflicts))))
     choices = choose(len(report.conflicts))
-    return run_pass(MergeReport(choices, is_saved=True)) if len(choices) == len(report.conflicts) else report
+    if sorted(choices) != list(range(1, len(report.conflicts) + 1)):
+        return report
+
+    report = run_pass(MergeReport(choices, is_saved=True))
+    # A coding whose video is not here yet may later be relinked to a copy of it.
+    our_thumbnails, their_thumbnails = ThumbnailStore(session.store.folder), ThumbnailStore(layout.codings())
+    for content in {record.video.content for record in session.codings.unused_records()}:
+        our_thumbnails.put(content, their_thumbnails.get(content))
+    return report

@@ -1,25 +1,26 @@
 """Attach a run to videos that were moved, renamed, remuxed or compressed (``flowdistill relink``).
 
+A file takes the place of a video only if it is identical, or if it shows the same images (see ``thumbnails``).
+
 Relinking corrects the paths in the user's files and the digests in the run's codings. It stores no mapping, so every
 path still means what it says afterward. ``plan_relink`` only proposes the changes, and ``apply_relink`` makes them.
 """
 
-import re
-import secrets
-from collections import Counter, defaultdict
+from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from datetime import datetime
 from fnmatch import fnmatchcase
+from functools import partial
 from pathlib import Path, PurePosixPath
-from typing import NamedTuple
+from typing import NamedTuple, NoReturn
 
 from flowdistill.fitting.known_videos import find_labels
 from flowdistill.fitting.run_state import editable_files, infer_dataset, locked, rebuild_state
 from flowdistill.frames.durations import probe_durations
-from flowdistill.labels.paths import ends_alike, number_twins, shared_tail
+from flowdistill.labels.paths import ends_alike, pair_paths, shared_tail
 from flowdistill.labels.scan import label_files
 from flowdistill.runs import trust
+from flowdistill.runs.dataset import FitDataset
 from flowdistill.runs.layout import RunLayout
 from flowdistill.runs.options import (
     FitOptions,
@@ -31,22 +32,30 @@ from flowdistill.runs.options import (
     stored_path,
     write_options,
 )
-from flowdistill.study.changed_videos import has_same_length
-from flowdistill.study.codings.file_format import CodedVideo, RecordKey, Settings, VideoRecord
-from flowdistill.study.codings.reconcile import reconcile
-from flowdistill.study.codings.store import HISTORY, CodingStore
+from flowdistill.study.changed_videos import describe_file, has_same_length
+from flowdistill.study.codings.file_format import CodedVideo, CodingRecord, RecordKey, VideoRecord
+from flowdistill.study.codings.reconcile import pair_records, reconcile
+from flowdistill.study.codings.store import CodingStore, archive_file
 from flowdistill.study.extension import StudyExtension
 from flowdistill.study.label_files.rewrite import rewrite_paths, stated_paths
+from flowdistill.study.thumbnails import Likeness, ThumbnailStore, compare_video, find_copy
 from flowdistill.temporal.regions import Region, format_regions, names_video, read_regions, regions_for
 from pipeline_lib.artifacts.atomic import write_bytes
 from pipeline_lib.datasets.matching import FileIndex, video_stem
 from pipeline_lib.datasets.table_paths import path_parts
 from pipeline_lib.utils.errors import UserError, first_few
-from pipeline_lib.utils.platforms import relative_path
+from pipeline_lib.utils.platforms import relative_path, shell_command
 from pipeline_lib.utils.storage import as_path, is_remote
 from pipeline_lib.video.content import hash_file
 
 EXCLUDE_FROM_FINGERPRINT = True
+
+
+_LIKENESS = {
+    "same": "a different file with the same images",
+    "different": "a file with different images",
+    "unknown": "a different file, whose images cannot be compared",
+}
 
 
 class Link(NamedTuple):
@@ -57,12 +66,16 @@ class Link(NamedTuple):
         old: The video as it was.
         path: The new file.
         new: The video in that file.
+        likeness: The outcome of comparing their images, if their contents differ.
+        is_copy: Whether the codings of the old video apply to the new file, as its images or the user have confirmed.
     """
 
     old_path: str
     old: KnownVideo
     path: str
     new: KnownVideo
+    likeness: Likeness = "same"
+    is_copy: bool = True
 
 
 @dataclass
@@ -71,42 +84,52 @@ class RelinkPlan:
 
     Attributes:
         options: The new options of the run.
-        has_recordings: Whether the videos are recordings rather than clips.
+        folder: The folder that was searched.
         drops_folder: Whether the run stops using ``--videos``, so that every path has to be spelled out.
         links: The videos whose path or content changes.
         files: The new content of each label file, sheet and regions file that changes.
         discarded: The contents of the videos whose codings are moved to the history.
-        missing: The videos for which no file was found.
-        problems: What the user has to decide before the plan can be applied.
+        missing: The videos for which no file was found, each with a note about a file of a similar name, if any.
+        problems: What the user has to decide before other videos can be relinked.
     """
 
     options: FitOptions
-    has_recordings: bool
+    folder: str
     drops_folder: bool = False
     links: list[Link] = field(default_factory=list)
     files: dict[Path, bytes] = field(default_factory=dict)
     discarded: dict[str, str] = field(default_factory=dict)
-    missing: list[str] = field(default_factory=list)
+    missing: dict[str, str] = field(default_factory=dict)
     problems: list[str] = field(default_factory=list)
 
     def describe(self) -> str:
         """List every change, with paths relative to the working directory."""
         lines = []
-        for old_path, old, path, new in self.links:
-            how = "identical"
-            if old.content.partition("#")[0] != new.content.partition("#")[0]:
-                before = "not recorded" if old.seconds is None else f"{old.seconds:.2f} s"
-                how = f"a different file of {new.seconds:.2f} s; before: {before}"
+        for old_path, old, path, new, likeness, _ in self.links:
+            how = "identical" if old.content == new.content else _LIKENESS[likeness]
+            if not has_same_length(old.seconds, new.seconds):
+                how += f"; {new.seconds:.2f} s instead of {old.seconds:.2f} s"
             lines.append(f"{_shown(old_path)} -> {_shown(path)} ({how})")
         lines += [f"{name}: the labels from `review` are moved to codings/history" for name in self.discarded.values()]
         lines += [f"{_shown(path)}: updated; the previous version is kept in codings/history" for path in self.files]
         if self.missing:
-            lines.append(f"Not found, and left as they are: {first_few(map(_shown, self.missing))}")
+            lines.append(f"Not found in {_shown(self.folder)}, and left as they are:")
+            lines += [f"  {_shown(path)}{note}" for path, note in self.missing.items()]
         return "\n".join(lines)
 
 
 def _shown(path: str | Path) -> str:
     return relative_path(path, Path.cwd()) if Path(path).is_absolute() else str(path)
+
+
+def _is_placed(path: str) -> bool:
+    """Return whether a key of ``_known`` is the path of a video of the last fit, and not just a name in a coding."""
+    return Path(path).is_absolute() or is_remote(path)
+
+
+def _option(name: str, *paths: str) -> str:
+    """Spell an option that names a video, or a video and its new file."""
+    return shell_command([f"--{name}", "=".join(map(_shown, paths))])
 
 
 def _relative(path: str, folder: str | Path) -> str:
@@ -151,7 +174,7 @@ def _known(run: Path, store: CodingStore) -> dict[str, KnownVideo]:
             contents.add(coded.content)
             # Two codings may name one path, if its file was replaced between them.
             name = coded.name if coded.name not in videos else f"{coded.content[-6:]}/{coded.name}"
-            videos[name] = KnownVideo(content=coded.content, seconds=coded.seconds)
+            videos[name] = KnownVideo(content=coded.content, seconds=coded.seconds, size=coded.size)
     return videos
 
 
@@ -159,95 +182,169 @@ def _contents(files: Iterable[str]) -> dict[str, str]:
     return {file: hash_file(as_path(file), whole=False) for file in files}
 
 
-def _similar_names(name: str, files: Iterable[str]) -> list[str]:
-    """Return the files of the same name, or else those whose name only adds an ending such as ``_small``."""
-    files = list(files)
-    ending = re.compile(rf"{re.escape(video_stem(PurePosixPath(name).name))}[\W_]+[^\W\d_].*")
-    return _closest(name, files) or [file for file in files if ending.fullmatch(PurePosixPath(file).stem)]
+class _Search:
+    """Finds the new file of each video, and enters the outcome in a plan.
 
+    Args:
+        plan: Receives the links, the missing videos and the problems.
+        known: The videos to find, by their old paths.
+        contents: The digests of the files that were found in the folder, by their paths.
+        store: The records of the run.
+        accepted: The videos whose length may have changed.
+    """
 
-def _find_files(
-    known: Mapping[str, KnownVideo], contents: Mapping[str, str], chosen: Mapping[str, str], plan: RelinkPlan
-) -> dict[str, str]:
-    """Propose a file for each known video: the user's choice, an identical file, or else one of a similar name."""
-    by_content = defaultdict(list)
-    for file, content in contents.items():
-        by_content[content].append(file)
-    copies = {path: by_content[video.content.partition("#")[0]] for path, video in known.items()}
-    # A file that only the last fit knows can still be the compressed copy of a coded video.
-    identified = {file for path, files in copies.items() for file in files if Path(path).is_absolute()}
+    def __init__(
+        self,
+        plan: RelinkPlan,
+        known: Mapping[str, KnownVideo],
+        contents: Mapping[str, str],
+        store: CodingStore,
+        accepted: Collection[str],
+    ) -> None:
+        self._plan = plan
+        self._known = known
+        self._contents = contents
+        self._accepted = accepted
+        self._thumbnails = ThumbnailStore(store.folder)
+        self._coded = {record.video.content for record in store.video_records if record.has_labels}
+        self._known_contents = {video.content for video in known.values()}
+        self._taken: set[str] = set()
 
-    files = dict(chosen)
-    taken = set(chosen.values())
-    for path in sorted(known.keys() - chosen.keys(), key=lambda path: (not _closest(path, copies[path]), path)):
-        if copies[path]:
-            unused = [file for file in copies[path] if file not in taken] or copies[path]
-            files[path] = (_closest(path, unused) or unused)[0]
-            taken.add(files[path])
-            continue
-        is_only_coded = not Path(path).is_absolute() and not is_remote(path)
-        candidates = _similar_names(path, (file for file in contents if is_only_coded or file not in identified))
-        if len(candidates) == 1:
-            files[path] = candidates[0]
-        elif candidates:
-            plan.problems.append(
-                f"{_shown(path)} could be {' or '.join(map(_shown, candidates))}. Choose with --match."
-            )
-        else:
-            plan.missing.append(path)
+    def run(self, in_place: Collection[str], chosen: Mapping[str, str]) -> None:
+        """Link each video to the user's choice, the file at its path, an identical file, or else a confirmed copy."""
+        self._taken = {*in_place, *chosen.values()}
+        for path in sorted({*in_place, *chosen}):
+            self._link(path, chosen.get(path, path), is_chosen=path in chosen)
 
-    stems = {Path(file).stem for file in contents}
-    for path, file in files.items():
-        is_renamed = path not in chosen and Path(path).is_absolute() and file in copies[path] and file != path
-        namesakes = _closest(path, contents) if is_renamed and Path(path).stem in stems else []
-        if namesakes and namesakes[0] not in copies[path] and shared_tail(path, namesakes[0]) > shared_tail(path, file):
-            plan.problems.append(
-                f"{_shown(path)} is now called {_shown(file)}, and {_shown(namesakes[0])} is a different video. Say "
-                "which of them your label file means by the old path, with --match OLD=NEW."
-            )
-    counts = Counter(file for path, file in files.items() if Path(path).is_absolute() and file not in copies[path])
-    plan.problems += [
-        f"Several videos could be {_shown(file)}. Choose with --match." for file in counts if counts[file] > 1
-    ]
-    return files
+        remaining = self._link_identical([path for path in self._known if path not in in_place and path not in chosen])
+        # A video of the last fit comes before a coding of one of its earlier files, which may share its new file.
+        for path in sorted(remaining, key=lambda path: (not _is_placed(path), path)):
+            self._link_copy(path)
 
+    def _compare(self, path: str, file: str) -> Likeness:
+        return compare_video(self._thumbnails.find(self._known[path].content, path), file)
 
-def _make_links(
-    known: Mapping[str, KnownVideo],
-    files: Mapping[str, str],
-    contents: Mapping[str, str],
-    accepted: Sequence[str],
-    plan: RelinkPlan,
-) -> None:
-    """Compare each video with its new file, and add those that differ in path or content to the plan."""
-    changed = [file for path, file in files.items() if contents[file] != known[path].content.partition("#")[0]]
-    probes = probe_durations(changed)
-    used = {file: contents[file] for file in files.values()}
-    digests = number_twins(used) if plan.has_recordings else used
-    for path, old in known.items():
-        file = files.get(path)
-        if file is None:
-            continue
-        if contents[file] == old.content.partition("#")[0]:
-            if Path(path).is_absolute() and (plan.drops_folder or (file, digests[file]) != (path, old.content)):
-                plan.links.append(Link(path, old, file, old.model_copy(update={"content": digests[file]})))
-            continue
+    def _link(self, path: str, file: str, is_chosen: bool = False, likeness: Likeness | None = None) -> None:
+        """Add a link to the plan if it changes anything, or else the problem that prevents it."""
+        old = self._known[path]
+        content = self._contents[file]
+        if content == old.content:
+            if _is_placed(path) and (file != path or self._plan.drops_folder):
+                self._plan.links.append(Link(path, old, file, old))
+            return
 
-        probe = probes[file]
+        probe = probe_durations([file])[file]
         if not probe.usable or not probe.seconds:
-            plan.problems.append(f"{_shown(file)} cannot be used ({probe.problem or 'no duration'}).")
-            continue
-        seconds = round(probe.start_offset + probe.seconds, 6)
-        size = (probe.width or 0, probe.height or 0)
-        new = old.model_copy(update={"content": digests[file], "seconds": seconds, "size": old.size and size})
-        plan.links.append(Link(path, old, file, new))
-        if path not in accepted and not has_same_length(old.seconds, seconds, probe.fps):
-            name = PurePosixPath(path).name
-            plan.problems.append(
-                f"{_shown(path)} lasted {old.seconds:.2f} s, but {_shown(file)} lasts {seconds:.2f} s. Restore the "
-                f"original video. If the times of its labels are still right, pass `--accept-length {name}`. If it is "
-                f"a different recording, pass `--discard {name}`."
+            self._plan.problems.append(f"{_shown(file)} cannot be used ({probe.problem or 'no duration'}).")
+            return
+        new = describe_file(content, probe).model_copy(update={"is_coded": old.is_coded})
+        likeness = likeness or self._compare(path, file)
+        is_copy = likeness == "same" or (likeness == "unknown" and is_chosen and content not in self._known_contents)
+        link = Link(path, old, file, new if old.size else new.model_copy(update={"size": None}), likeness, is_copy)
+        problem = self._image_problem(link, is_chosen)
+        if not problem and path not in self._accepted and not has_same_length(old.seconds, new.seconds, probe.fps):
+            problem = (
+                f"{_shown(path)} lasted {old.seconds:.2f} s, but {_shown(file)} lasts {new.seconds:.2f} s. Restore the "
+                f"original video. If the times of its labels are still right, pass `{_option('accept-length', path)}`. "
+                f"If it is a different recording, pass `{_option('discard', path)}`."
             )
+        if problem:
+            self._plan.problems.append(problem)
+        else:
+            self._plan.links.append(link)
+
+    def _image_problem(self, link: Link, is_chosen: bool) -> str:
+        """Explain why the images of a file do not allow a link, or return an empty string if they do."""
+        path, file = link.old_path, link.path
+        if link.is_copy:
+            return ""
+        # The labels in the user's files belong to a path, and the codings stay with their own images.
+        is_swap = is_chosen and link.new.content in self._known_contents
+        if is_swap or (file == path and link.old.content not in self._coded):
+            return ""
+
+        discard = _option("discard", path)
+        if link.likeness == "unknown":
+            return (
+                f"The images of {_shown(file)} cannot be compared with those that were coded. If it is a copy of that "
+                f"video, pass `{_option('match', path, file)}`. If it is a different recording, pass `{discard}`."
+            )
+        return (
+            f"{_shown(file)} does not show the images of the earlier {_shown(path)}, so its labels do not apply. "
+            f"Restore that video, or an uncropped copy that starts at the same time. To set the labels aside, pass "
+            f"`{discard}`."
+        )
+
+    def _link_identical(self, paths: Sequence[str]) -> list[str]:
+        """Link the videos of which the folder has an identical file, and return the others."""
+        files_by_content = defaultdict(list)
+        for file, content in sorted(self._contents.items()):
+            if file not in self._taken:
+                files_by_content[content].append(file)
+        paths_by_content = defaultdict(list)
+        for path in sorted(paths):
+            paths_by_content[self._known[path].content].append(path)
+
+        found: dict[str, str] = {}
+        for content, twins in paths_by_content.items():
+            files = files_by_content[content]
+            found |= {twins[index]: files[file_index] for index, file_index in pair_paths(twins, files).items()}
+        self._taken.update(file for path, file in found.items() if _is_placed(path))
+
+        # If another video has taken a video's name, the user may or may not have corrected the label file already.
+        moved = {file: path for path, file in found.items() if _is_placed(path)}
+        by_stem = defaultdict(list)
+        for file in moved:
+            by_stem[Path(file).stem].append(file)
+
+        for path, file in found.items():
+            namesakes = []
+            for other in by_stem[Path(path).stem] if file in moved else ():
+                is_closer = shared_tail(path, other) > max(shared_tail(path, file), shared_tail(moved[other], other))
+                if is_closer and self._contents[other] != self._contents[file]:
+                    namesakes.append(other)
+            if namesakes:
+                self._plan.problems.append(
+                    f"{_shown(path)} is now called {_shown(file)}, and {_shown(namesakes[0])} is a different video. "
+                    "Say which of them your label file means by the old path, with --match OLD=NEW."
+                )
+            else:
+                self._link(path, file)
+        return [path for path in paths if path not in found]
+
+    def _link_copy(self, path: str) -> None:
+        """Link a video to a file that shows its images, or else note that it is missing."""
+        old = self._known[path]
+        files = list(self._contents)
+        if _is_placed(path):
+            files = [
+                file for file in files if file not in self._taken and self._contents[file] not in self._known_contents
+            ]
+        namesakes = _closest(path, files)
+
+        thumbnails = self._thumbnails.find(old.content, path)
+        candidates = []
+        for file, probe in probe_durations(files if thumbnails else []).items():
+            seconds = describe_file(self._contents[file], probe).seconds
+            if seconds and (
+                file in namesakes or path in self._accepted or has_same_length(old.seconds, seconds, probe.fps)
+            ):
+                candidates.append(file)
+        copy = find_copy(thumbnails, path, candidates)
+        if copy:
+            self._taken.add(copy)
+            self._link(path, copy, likeness="same")
+            return
+
+        note = " (it is still at this path)" if _is_placed(path) and as_path(path).exists() else ""
+        if namesakes and compare_video(thumbnails, namesakes[0]) == "different":
+            note += f": {_shown(namesakes[0])} has the same name, but different images"
+        elif namesakes:
+            note += (
+                f": {_shown(namesakes[0])} has the same name, but their images cannot be compared. If it is a copy, "
+                f"pass `{_option('match', path, namesakes[0])}`"
+            )
+        self._plan.missing[path] = note
 
 
 def _path_corrector(
@@ -258,7 +355,8 @@ def _path_corrector(
     A folder or a pattern stands for consecutive files. If their names have changed, it is replaced by all of them in a
     sheet (``joins_files``), and by the first of them in a label file. ``stated`` are all paths in that file.
     """
-    moves = {link.old_path: link.path for link in plan.links if plan.drops_folder or link.path != link.old_path}
+    moves = {path: path for path in known} if plan.drops_folder else {}
+    moves |= {link.old_path: link.path for link in plan.links if link.path != link.old_path}
     by_stem = defaultdict(list)
     for path in known:
         by_stem[video_stem(PurePosixPath(path).name)].append(path)
@@ -294,7 +392,7 @@ def _path_corrector(
     return lambda written: corrections.get(written) or corrections.setdefault(written, corrected(written))
 
 
-def corrected_regions(
+def _corrected_regions(
     regions: dict[str, list[Region]], known: Sequence[str], links: Sequence[Link], folder: str
 ) -> dict[str, list[Region]]:
     """Let regions follow their videos, and scale them if the size of the frames has changed.
@@ -316,14 +414,8 @@ def corrected_regions(
     literal = dict(regions)
 
     followed = {}
-    for old_path, old, file, new in links:
-        boxes = regions_for(before, old_path)
-        if old.size and new.size and old.size != new.size:
-            x, y = (after / size for after, size in zip(new.size, old.size, strict=True))
-            boxes = [
-                Region(name, int(left * x), int(top * y), int(width * x), int(height * y))
-                for name, left, top, width, height in boxes
-            ]
+    for old_path, old, file, new, *_ in links:
+        boxes = [region.scaled(old.size, new.size) for region in regions_for(before, old_path)]
         if boxes != regions_for(literal, file):
             followed["/".join(path_parts(_relative(file, folder)))] = boxes
             regions = {
@@ -332,7 +424,7 @@ def corrected_regions(
     return regions | followed
 
 
-def _correct_files(run: Path, known: Sequence[str], folder: str, plan: RelinkPlan) -> None:
+def _correct_files(run: Path, known: Sequence[str], plan: RelinkPlan) -> None:
     """Add the new contents of the label files, the sheet and the regions to the plan."""
     options = plan.options
     labels = as_path(options.labels)
@@ -357,7 +449,7 @@ def _correct_files(run: Path, known: Sequence[str], folder: str, plan: RelinkPla
 
     if study_files["regions"].is_file():
         before = read_regions(study_files["regions"])
-        regions = corrected_regions(before, known, plan.links, folder)
+        regions = _corrected_regions(before, known, plan.links, plan.folder)
         if regions != before:
             plan.files[study_files["regions"]] = format_regions(regions)
 
@@ -373,10 +465,9 @@ def _new_options(run: Path, options: FitOptions, folder: str) -> FitOptions:
 
 def _is_replaced(path: str, video: KnownVideo, contents: Mapping[str, str]) -> bool:
     """Return whether a video has left the study. A backup does not count if another file has taken its path."""
-    content = video.content.partition("#")[0]
     if path in contents:
-        return contents[path] != content
-    return not Path(path).is_absolute() or content not in contents.values()
+        return contents[path] != video.content
+    return not Path(path).is_absolute() or video.content not in contents.values()
 
 
 def plan_relink(
@@ -401,29 +492,32 @@ def plan_relink(
     options = read_options(run)
     if options is None:
         raise UserError(f"{run} is not an output folder of `fit`.")
-    known = _known(run, CodingStore(RunLayout(run).codings()))
+    store = CodingStore(RunLayout(run).codings())
+    known = _known(run, store)
     if not known:
         raise UserError(
             f"{run} has no record of its videos yet. Run `flowdistill fit {run}` first, with `--videos FOLDER` if they "
             "have been moved."
         )
-    has_recordings = LastFit.read(run).window is not None
 
     if folder is None:
         labels = as_path(options.labels)
         roots = [options.videos or (labels if labels.is_dir() else labels.parent).as_posix()]
         folders = {as_path(path).parent for path in known if Path(path).is_absolute()}
         roots += sorted(one.as_posix() for one in folders if one.is_dir() and not one.is_relative_to(roots[0]))
-        plan = RelinkPlan(options, has_recordings)
+        plan = RelinkPlan(options, roots[0])
     else:
         roots = [absolute_path(folder)]
-        plan = RelinkPlan(_new_options(run, options, roots[0]), has_recordings)
+        plan = RelinkPlan(_new_options(run, options, roots[0]), roots[0])
         plan.drops_folder = options.videos is not None and plan.options.videos is None
     contents = _contents(FileIndex([root for root in roots if as_path(root).is_dir()]).files())
 
     # A file that is still in its place remains the video of its path, even if there is a backup of the original.
-    owners = {video.content: path for path, video in known.items() if Path(path).is_absolute()}
-    in_place = {path: path for path in known if path in contents and owners.get(contents[path], path) == path}
+    placed = {video.content for path, video in known.items() if _is_placed(path)}
+    in_place = []
+    for path, video in known.items():
+        if path in contents and (contents[path] == video.content or contents[path] not in placed):
+            in_place.append(path)
     chosen = {_named(old, known, "--match"): _named(new, contents, "--match") for old, new in (matches or {}).items()}
     accepted = [path for name in accept_length for path in _all_named(name, known, "--accept-length")]
     for name in discard:
@@ -433,77 +527,104 @@ def plan_relink(
         plan.discarded |= {known[path].content: _shown(path) for path in paths}
     wanted = {path: video for path, video in known.items() if video.content not in plan.discarded}
 
-    given = {path: file for path, file in (in_place | chosen).items() if path in wanted}
-    _make_links(wanted, _find_files(wanted, contents, given, plan), contents, accepted, plan)
-    _correct_files(run, [path for path in known if Path(path).is_absolute() or is_remote(path)], roots[0], plan)
+    search = _Search(plan, wanted, contents, store, accepted)
+    search.run(
+        [path for path in in_place if path in wanted], {old: new for old, new in chosen.items() if old in wanted}
+    )
+    _correct_files(run, list(filter(_is_placed, known)), plan)
     return plan
 
 
-def _move_codings(store: CodingStore, plan: RelinkPlan, folder: str) -> None:
+def _link_of(record: VideoRecord, links: Sequence[Link], known: Mapping[str, KnownVideo]) -> Link | None:
+    """Choose among the links of a record's content. If identical files were coded separately, its name says which."""
+    twins = [path for path, video in known.items() if video.content == record.video.content] if links else []
+    named = _closest(record.video.name, twins) if isinstance(record, CodingRecord) else []
+    return next((link for link in links if not named or link.old_path in named), None)
+
+
+def _move_codings(store: CodingStore, plan: RelinkPlan, known: Mapping[str, KnownVideo], folder: str) -> None:
     """Attach the records to their new files, within a transaction of the store."""
     # A coding stays with the frames that it describes if those are still part of the study.
-    remaining = {link.new.content.partition("#")[0] for link in plan.links}
-    links = {}
+    remaining = {link.new.content for link in plan.links}
+    links = defaultdict(list)
+    copies = []
     for planned in plan.links:
-        old, new = (video.content.partition("#")[0] for video in (planned.old, planned.new))
-        if old == new or old not in remaining:
-            links[planned.old.content] = planned
-    copies = [(content, link.new.content) for content, link in links.items() if content != link.new.content]
+        old, new = planned.old.content, planned.new.content
+        if old == new or (planned.is_copy and old not in remaining):
+            links[old].append(planned)
+            copies += [(old, new)] if old != new else []
     if copies:
         store.put(store.settings.model_copy(update={"copies": (*store.settings.copies, *copies)}))
 
     changes: dict[RecordKey, VideoRecord | None] = {}
+    attached: dict[str, dict[RecordKey, VideoRecord]] = defaultdict(dict)
+    moved = []
     for record in store.video_records:
-        link = links.get(record.video.content)
+        link = _link_of(record, links.get(record.video.content, []), known)
         if record.video.content in plan.discarded:
             store.archive([record])
             changes[record.key] = None
         elif link:
-            video = CodedVideo(name=_relative(link.path, folder), content=link.new.content, seconds=link.new.seconds)
-            moved: VideoRecord | None = record.attached_to(video)
-            assert moved is not None
+            new = link.new
+            video = CodedVideo(
+                name=_relative(link.path, folder), content=new.content, seconds=new.seconds, size=new.size
+            )
             if not has_same_length(record.video.seconds, video.seconds):
                 # The marks beyond the new end are cut off.
                 store.archive([record])
-            key = moved.key
-            # A record under that key stays there unless it is moved itself.
-            other = changes.get(key) or (None if key.video.content in links else store.records.get(key))
-            if other is not None and not isinstance(other, Settings):
-                moved = reconcile(other.attached_to(moved.video), moved)
-            if moved is None:
-                raise UserError(
-                    f"{record.title} was coded differently in the old and in the new file. To keep only the labels of "
-                    f"the new one, pass `--discard {PurePosixPath(record.video.name).name}`."
-                )
-            changes.setdefault(record.key, None)
-            changes[key] = moved
+            changes[record.key] = None
+            moved.append(record.attached_to(video))
+        else:
+            attached[record.video.content][record.key] = record
+
+    def refuse(record: VideoRecord, difference: str) -> NoReturn:
+        raise UserError(
+            f"{record.title} was coded differently in the old and in the new file ({difference}). To keep only the "
+            f"labels of the new one, pass `{_option('discard', PurePosixPath(record.video.name).name)}`."
+        )
+
+    for candidate in moved:
+        # The new file may have been coded as well, or may take the place of two earlier files.
+        others = attached[candidate.video.content]
+        [(other, record)] = pair_records(others.values(), [candidate])
+        if other:
+            record = reconcile(other.attached_to(record.video), record, partial(refuse, record))
+        others[record.key] = changes[record.key] = record
     store.replace(changes)
 
 
+def _read_dataset(run: Path, plan: RelinkPlan) -> FitDataset | None:
+    """Read the labels with the new paths. That may fail only while some videos are still missing."""
+    try:
+        return infer_dataset(run, plan.options, StudyExtension())
+    except UserError:
+        if not plan.missing and not plan.problems:
+            raise
+        return None
+
+
 def apply_relink(run: Path, plan: RelinkPlan, author: str = "") -> None:
-    """Make the changes of a plan. If the labels cannot be read with the new paths, all files are restored.
+    """Make the changes of a plan. The videos that are missing or have a problem are left as they are.
 
     Raises:
-        UserError: If the plan has problems, or if the run may not change one of the files.
+        UserError: If the run may not change one of the files, or if the labels cannot be read although all videos
+            were found. All files are then restored.
     """
-    if plan.problems:
-        raise UserError("\n".join(plan.problems))
     for path in plan.files:
         trust.check_editable(run, path)
 
-    layout = RunLayout(run)
-    store = CodingStore(layout.codings())
+    store = CodingStore(RunLayout(run).codings())
+    known = _known(run, store)
     originals = {path: path.read_bytes() for path in plan.files}
-    prefix = f"{datetime.now():%Y%m%d}-{secrets.token_hex(3)}"
 
     with locked(run):
         try:
-            for number, (path, content) in enumerate(plan.files.items(), 1):
-                write_bytes(layout.codings() / HISTORY / f"{prefix}-{number}-{path.name}", originals[path])
+            for path, content in plan.files.items():
+                archive_file(store.folder, path.name, originals[path])
                 write_bytes(path, content)
-            dataset = infer_dataset(run, plan.options, StudyExtension())
+            dataset = _read_dataset(run, plan)
             with store.transaction(author) as step:
-                _move_codings(store, plan, dataset.videos[0])
+                _move_codings(store, plan, known, dataset.videos[0] if dataset else plan.folder)
                 step.notes += [{"action": "relink", "change": line} for line in plan.describe().splitlines()]
         except BaseException as error:
             for path, content in originals.items():
@@ -521,7 +642,16 @@ def apply_relink(run: Path, plan: RelinkPlan, author: str = "") -> None:
             link = links.get(resolve(name))
             if video.content not in plan.discarded:
                 files[stored_path(link.path, run) if link else name] = link.new if link else video
-        label_paths = [stored_path(path, run) for path in dataset.annotations.values() if path]
-        last.model_copy(update={"files": files, "label_files": label_paths}).write(run)
-        # The cached description of the run still names the old files.
-        rebuild_state(run, plan.options, StudyExtension()).write()
+        last = last.model_copy(update={"files": files})
+        if dataset:
+            label_paths = [stored_path(path, run) for path in dataset.annotations.values() if path]
+            last = last.model_copy(update={"label_files": label_paths})
+        last.write(run)
+
+        thumbnails = ThumbnailStore(store.folder)
+        for link in plan.links:
+            if thumbnails.get(link.old.content):
+                thumbnails.remember(link.new.content, link.path)
+        if dataset:
+            # The cached description of the run still names the old files.
+            rebuild_state(run, plan.options, StudyExtension()).write()

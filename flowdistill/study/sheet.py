@@ -78,7 +78,7 @@ class Sheet:
         columns: The header.
         rows: The cells of each row, by column name.
         lines: The line number of each row, if the sheet was read from a file.
-        new_folder: The folder that was given with ``--videos``, if any. Paths are looked up there first.
+        new_folder: The folder that was given with ``--videos``, if any. Paths that do not exist are looked up there.
     """
 
     path: Path
@@ -153,8 +153,8 @@ def read_sheet(path: Path) -> Sheet:
     return sheet
 
 
-def write_sheet(sheet: Sheet) -> None:
-    """Write a sheet atomically, keeping the delimiter of the file that it replaces."""
+def format_sheet(sheet: Sheet) -> bytes:
+    """Format a sheet as a CSV, with the delimiter of its file."""
     header = next(csv_lines(sheet.path), "") if sheet.path.exists() else ""
     buffer = io.StringIO()
     writer = csv.DictWriter(buffer, sheet.columns, delimiter=max(",;\t", key=header.count), lineterminator="\n")
@@ -163,7 +163,12 @@ def write_sheet(sheet: Sheet) -> None:
 
     # Excel recognizes UTF-8 only by its byte order mark.
     text = buffer.getvalue()
-    write_bytes(sheet.path, text.encode("utf-8" if text.isascii() else "utf-8-sig"))
+    return text.encode("utf-8" if text.isascii() else "utf-8-sig")
+
+
+def write_sheet(sheet: Sheet) -> None:
+    """Atomically write the result of ``format_sheet``."""
+    write_bytes(sheet.path, format_sheet(sheet))
 
 
 def real_path(file: str) -> str:
@@ -226,7 +231,7 @@ class _VideoFinder:
         for name in map(str.strip, row["file"].replace("\\", "/").split("|")):
             if not name:
                 raise row.error("the column `file` is empty.")
-            matches = self._in_new_folder(name) or self._on_disk(name)
+            matches = self._on_disk(name) or self._in_new_folder(name)
             matches = matches or self._among_known(name) or _ending_in(name, self._nearby_paths)
             matches.sort(key=natural_order)
             if not matches:
@@ -398,7 +403,7 @@ def sheet_entries(
         regions: The rectangles that the column ``region`` refers to.
         videos: Known video files, which a row may name by just the end of their path.
         root: The folder of a run's videos. A video in it keeps the name that it would have without a sheet.
-        new_folder: The folder that was given with ``--videos``, if any. Paths are looked up there first.
+        new_folder: The folder that was given with ``--videos``, if any. Paths that do not exist are looked up there.
 
     Raises:
         UserError: If any row matches no video or contradicts another row. The message gives the line numbers.
@@ -414,6 +419,36 @@ def sheet_entries(
 
     raise_bad_rows(problems + _contradictions(entries))
     return _with_unique_names(entries)
+
+
+class RowPlace(NamedTuple):
+    """The footage that one row of a sheet describes. ``region`` is empty for all regions, and times are in seconds."""
+
+    files: tuple[str, ...]
+    region: str
+    start: float
+    end: float
+
+    def overlaps(self, other: "RowPlace") -> bool:
+        """Return whether two rows have the same files and region, and share some time."""
+        return (
+            (self.files, self.region) == (other.files, other.region)
+            and self.start < other.end
+            and other.start < self.end
+        )
+
+
+def locate_rows(sheet: Sheet, videos: Iterable[str], new_folder: str = "") -> list[RowPlace | None]:
+    """Return the footage of each row, or None if the row is invalid. See ``sheet_entries`` for the arguments."""
+    finder = _VideoFinder(sheet.path.absolute().parent, videos, new_folder)
+    rows = _rows_by_observation(replace(sheet, lines=list(range(len(sheet.rows)))))
+    places: list[RowPlace | None] = [None] * len(sheet.rows)
+    for row in itertools.chain.from_iterable(rows):
+        with suppress(UserError):
+            start = parse_time(row, "start") if row["start"] else 0.0
+            end = parse_time(row, "end") if row["end"] else math.inf
+            places[row.line] = RowPlace(tuple(finder.find(row)), row["region"], start, end)
+    return places
 
 
 def entry_warnings(entries: Sequence[Entry]) -> list[str]:

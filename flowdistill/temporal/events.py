@@ -48,11 +48,12 @@ class Span(NamedTuple):
 
 
 class VideoFile(NamedTuple):
-    """One file of a recording: its path below the folder of videos, a digest of its content, and its duration."""
+    """One file of a recording: its path below the folder of videos, a digest of it, its duration and frame size."""
 
     name: str
     content: str
     seconds: float
+    size: tuple[int, int] | None = None
 
 
 class Row(NamedTuple):
@@ -72,6 +73,7 @@ class Row(NamedTuple):
         subject: Who showed the behavior, if known. In a video with regions, it names the region.
         session: A name that the files of one BORIS playlist share, so that cross-validation keeps them together.
         ethogram: The classes that its file has a column or a tier for. None if the file can name any class.
+        saw_nothing: Whether the row stands for a second coder's annotation without any event.
     """
 
     origin: str
@@ -91,6 +93,7 @@ class Row(NamedTuple):
     ethogram: frozenset[str] | None = None
     annotation: str = ""
     session: str = ""
+    saw_nothing: bool = False
 
     @property
     def is_event(self) -> bool:

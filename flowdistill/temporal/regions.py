@@ -4,6 +4,7 @@ import csv
 import io
 import re
 from collections.abc import Iterable, Mapping, Sequence
+from itertools import product
 from pathlib import Path
 from typing import NamedTuple
 
@@ -15,6 +16,8 @@ ALL_VIDEOS = ""
 """The path of the regions that apply to every video without regions of its own."""
 COLUMNS = ("path", "region", "left", "top", "width", "height")
 MIN_SIDE = 16
+MIN_OVERLAP = 0.6
+"""The IoU from which two boxes show the same arena. A box around two adjacent arenas has 0.5 with each of them."""
 
 
 class Region(NamedTuple):
@@ -30,6 +33,21 @@ class Region(NamedTuple):
     def box(self) -> tuple[int, int, int, int]:
         """The left edge, top edge, width and height."""
         return self.left, self.top, self.width, self.height
+
+    def overlap(self, other: "Region") -> float:
+        """Return the intersection over union of two regions."""
+        width = min(self.left + self.width, other.left + other.width) - max(self.left, other.left)
+        height = min(self.top + self.height, other.top + other.height) - max(self.top, other.top)
+        intersection = max(width, 0) * max(height, 0)
+        return intersection / (self.width * self.height + other.width * other.height - intersection)
+
+    def scaled(self, size: tuple[int, int] | None, new_size: tuple[int, int] | None) -> "Region":
+        """Move the region from a frame of one width and height to another. It stays as it is if either is unknown."""
+        if not size or not new_size or size == new_size:
+            return self
+        x, y = new_size[0] / size[0], new_size[1] / size[1]
+        width, height = max(int(self.width * x), 1), max(int(self.height * y), 1)
+        return Region(self.name, int(self.left * x), int(self.top * y), width, height)
 
     def check_inside(self, width: int, height: int, video: str) -> None:
         """Raise ``UserError`` unless the region fits into a frame.
@@ -48,6 +66,25 @@ class Region(NamedTuple):
 
 Regions = Mapping[str, Sequence[Region]]
 """The regions of each video, by the end of its path or by ``ALL_VIDEOS``."""
+
+
+def pair_regions(first: Sequence[Region | None], second: Sequence[Region | None]) -> dict[int, int]:
+    """Pair the regions that show the same part of a video, and map each index in ``first`` to one in ``second``.
+
+    None stands for a video without regions. Names matter only among regions that overlap equally.
+    """
+    scores = {}
+    for (index, one), (other_index, other) in product(enumerate(first), enumerate(second)):
+        if one is None and other is None:
+            scores[index, other_index] = (1.0, True)
+        elif one and other and one.overlap(other) >= MIN_OVERLAP:
+            scores[index, other_index] = (one.overlap(other), one.name == other.name)
+
+    pairs: dict[int, int] = {}
+    for index, other_index in sorted(scores, key=scores.__getitem__, reverse=True):
+        if index not in pairs and other_index not in pairs.values():
+            pairs[index] = other_index
+    return pairs
 
 
 def make_region(name: str, box: Sequence[object], origin: str) -> Region:

@@ -1,8 +1,8 @@
 """Check that the records of a study reflect what two people intended, whatever they do to their copies.
 
 A Hypothesis state machine works on two laptops through the page's API and the command line. It compares the result with
-a model that knows nothing about paths, digests, spans or version vectors: a recording is four slots, each of which
-holds at most one bout, and a video is its seed. ``test_refit`` covers the step from records to models.
+a model that knows nothing about paths, digests, boxes, spans or version vectors: a recording is a number and four
+slots, each of which holds at most one bout. ``test_refit`` covers the step from records to models.
 """
 
 import io
@@ -42,8 +42,13 @@ from pipeline_lib.artifacts.tables import read_table
 
 NUM_SLOTS = 4
 SLOT_SECONDS = SECONDS // NUM_SLOTS
-# Video 0 is never edited, so the label file always has both classes.
-SEEDS = st.integers(1, 3)
+# Recording 0 is never edited, so the label file always has both classes. Recordings 3 and 4 are the two arenas of video
+# 3. Recording 5 is a duplicate of video 1, and exists only at times.
+LEFT, RIGHT, DUPLICATE = 3, 4, 5
+BOXES = {LEFT: "0,0,24,32", RIGHT: "24,0,24,32"}
+SEEDS = st.integers(1, 5)
+LISTED_SEEDS = st.integers(1, 2)
+VIDEOS = st.sampled_from([1, 2, LEFT, DUPLICATE])
 SLOTS = st.integers(0, NUM_SLOTS - 1)
 LAPTOPS = st.integers(0, 1)
 CODERS = st.sampled_from(["", "", "Ann", "Ben"])
@@ -73,13 +78,12 @@ class PageCoding:
 
     Attributes:
         base: What the label file said when the coder last edited.
-        touched: The slots that have been edited. ``has_finished`` is set once a slot was marked as done.
+        has_finished: Whether a slot has been marked as done.
         history: The numbers of all edits, including those that were undone.
     """
 
     slots: Slots | None = None
     base: Slots = UNCODED
-    touched: frozenset[int] = frozenset()
     has_finished: bool = False
     history: frozenset[int] = frozenset()
 
@@ -91,6 +95,7 @@ class Laptop:
     folder: Path
     paths: dict[int, str]
     quality: int = 2
+    region_names: dict[int, str] = field(default_factory=lambda: {LEFT: "arena 1", RIGHT: "arena 2"})
     page: dict[tuple[int, str], PageCoding] = field(default_factory=dict)
     sessions: dict[str, Session] = field(default_factory=dict)
 
@@ -103,14 +108,31 @@ class Laptop:
             self.sessions[coder] = Session(self.run, coder or None)
         return self.sessions[coder]
 
+    def path(self, seed: int) -> str:
+        return self.paths[LEFT if seed == RIGHT else seed]
+
+    def write_video(self, seed: int, **options: float) -> None:
+        write_recording(
+            self.folder / self.paths[seed], 1 if seed == DUPLICATE else seed, quality=self.quality, **options
+        )
+
     def seed_of(self, text: str) -> int:
-        [seed] = [seed for seed, path in self.paths.items() if Path(path).name in text]
+        """Identify a recording by its title, its id or the title of its record, which gives the box."""
+        [seed] = [seed for seed, path in self.paths.items() if path.partition("/")[2].removesuffix(".mp4") in text]
+        if seed != LEFT:
+            return seed
+        [seed] = [seed for seed, mark in (BOXES if "=" in text else self.region_names).items() if mark in text]
         return seed
 
     def recordings(self) -> dict[int, Recording]:
         session = self.session()
         session.store.refresh()
-        return {self.seed_of(one.file): one for one in session.recordings.codings.recordings()}
+        return {self.seed_of(one.title): one for one in session.recordings.codings.recordings()}
+
+
+def file_name(number: int, is_shared: bool) -> str:
+    """Name a video by a number, which is only in its folder if the camera gives all files the same name."""
+    return f"{number:03}x/cam.mp4" if is_shared else f"{number:03}x.mp4"
 
 
 def command(*words: object) -> int:
@@ -125,13 +147,12 @@ class Study(RuleBasedStateMachine):
         super().__init__()
         self.root = Path(tempfile.mkdtemp())
         self.numbers = count(10)
-        self.states: dict[frozenset[int], PageCoding] = {frozenset(): PageCoding()}
         self.num_cheap_steps = 0
         self.laptops: list[Laptop] = []
-        self.listed = dict.fromkeys(range(4), UNCODED)
+        self.listed = dict.fromkeys(range(6), UNCODED)
         self.listed[0] = (Slot(bout("rear", 0, 0.5), True), Slot(bout("walk", 1, 0.5), True), *[Slot(None, True)] * 2)
         self.listed[1] = self.listed[0]
-        self.subjects = {seed: f"rat{seed}" for seed in range(4)}
+        self.subjects = {seed: f"rat{seed}" for seed in range(6)}
         self.test_seed: int | None = None
 
     def teardown(self) -> None:
@@ -139,13 +160,18 @@ class Study(RuleBasedStateMachine):
 
     def write_sources(self, laptop: Laptop) -> None:
         bouts = {}
-        for seed, slots in self.listed.items():
-            bouts[laptop.paths[seed]] = None if slots == UNCODED else [slot.bout for slot in slots if slot.bout]
+        for seed, path in laptop.paths.items():
+            slots = self.listed[seed]
+            bouts[path] = None if slots == UNCODED else [slot.bout for slot in slots if slot.bout]
         write_labels(laptop.folder / self.label_file, bouts)
-        rows = [
-            f"../{laptop.paths[seed]},{self.subjects[seed]},{'test' * (seed == self.test_seed)}" for seed in range(4)
-        ]
-        (laptop.run / "sheet.csv").write_text("\n".join(["file,subject,subset", *rows]))
+
+        rows = ["file,region,subject,subset"]
+        for seed in [*laptop.paths, RIGHT]:
+            subset = "test" if seed == self.test_seed else ""
+            rows.append(f"../{laptop.path(seed)},{laptop.region_names.get(seed, '')},{self.subjects[seed]},{subset}")
+        (laptop.run / "sheet.csv").write_text("\n".join(rows))
+        regions = [f"{laptop.paths[LEFT]},{name},{BOXES[seed]}" for seed, name in laptop.region_names.items()]
+        (laptop.run / "regions.csv").write_text("\n".join(["path,region,left,top,width,height", *regions]))
         laptop.sessions.clear()
 
     def check_labels(self, laptop: Laptop, labels: Path | None = None) -> FitSpec:
@@ -153,13 +179,13 @@ class Study(RuleBasedStateMachine):
         with PendingSources(laptop.run, labels or laptop.run, {}, (), False, StudyExtension()) as sources:
             return sources.commit(RunState(spec=sources.check(1)))
 
-    @initialize(suffix=st.sampled_from(["csv", "boris"]))
-    def start(self, suffix: str) -> None:
+    @initialize(suffix=st.sampled_from(["csv", "boris"]), has_equal_names=st.booleans())
+    def start(self, suffix: str, has_equal_names: bool) -> None:
         self.label_file = f"labels.{suffix}"
-        first = Laptop(self.root / "first", {seed: f"videos/{seed:03}x.mp4" for seed in range(4)})
+        first = Laptop(self.root / "first", {seed: f"videos/{file_name(seed, has_equal_names)}" for seed in range(4)})
         first.run.mkdir(parents=True)
-        for seed, path in first.paths.items():
-            write_recording(first.folder / path, seed)
+        for seed in first.paths:
+            first.write_video(seed)
         self.write_sources(first)
         self.check_labels(first, first.folder / self.label_file)
         self.laptops = [first, Laptop(shutil.copytree(first.folder, self.root / "second"), dict(first.paths))]
@@ -206,7 +232,7 @@ class Study(RuleBasedStateMachine):
         elif new != old:
             edits = [{"action": "reviewed", "start": slot * SLOT_SECONDS, "end": (slot + 1) * SLOT_SECONDS}]
         session = laptop.session(coder)
-        handles = [key for key, video in session.labels.videos.items() if laptop.seed_of(video.file) == seed]
+        handles = [key for key, video in session.labels.videos.items() if laptop.seed_of(video.name) == seed]
         if not edits or not handles:
             return
 
@@ -225,10 +251,9 @@ class Study(RuleBasedStateMachine):
                 coding,
                 slots=(*slots[:slot], new, *slots[slot + 1 :]),
                 base=self.in_file(seed, coder),
-                touched=before.touched | {slot},
                 has_finished=(before.has_finished and self.owns(before)) or new.is_done != old.is_done,
             )
-        laptop.page[seed, coder] = self.states[coding.history] = coding
+        laptop.page[seed, coder] = coding
         STEPS["edits"] += 1
 
     @rule(index=LAPTOPS, seed=SEEDS, coder=CODERS, slot=SLOTS, label=LABELS, undo=st.sampled_from([0, 0, 0, 1]))
@@ -255,12 +280,12 @@ class Study(RuleBasedStateMachine):
         self.edit_both_copies(seed, slot, label, coder)
         self.merge(slot % 2, side)
 
-    @rule(index=LAPTOPS, seed=SEEDS, slot=SLOTS, label=LABELS)
+    @rule(index=LAPTOPS, seed=LISTED_SEEDS, slot=SLOTS, label=LABELS)
     def add_bout_in_both_places(self, index: int, seed: int, slot: int, label: str) -> None:
         self.add_bout(index, seed, "", slot, label, undo=0)
         self.change_label_file(seed, slot, label)
 
-    @rule(seed=SEEDS, slot=SLOTS, label=LABELS)
+    @rule(seed=LISTED_SEEDS, slot=SLOTS, label=LABELS)
     def change_label_file(self, seed: int, slot: int, label: str) -> None:
         slots = [Slot(one.bout, True) for one in self.listed[seed]]
         added = Slot(bout(label, slot, 0.5), True)
@@ -269,7 +294,7 @@ class Study(RuleBasedStateMachine):
         for laptop in self.laptops:
             self.write_sources(laptop)
 
-    @rule(seed=SEEDS, subject=st.sampled_from(["rat0", "rat1", "rat2", "rat3"]), is_test=st.booleans())
+    @rule(seed=LISTED_SEEDS, subject=st.sampled_from(["rat0", "rat1", "rat2", "rat3"]), is_test=st.booleans())
     def change_sheet(self, seed: int, subject: str, is_test: bool) -> None:
         self.subjects[seed] = "held out" if is_test else subject
         if self.test_seed not in (None, seed) and is_test:
@@ -278,18 +303,47 @@ class Study(RuleBasedStateMachine):
         for laptop in self.laptops:
             self.write_sources(laptop)
 
+    @rule(index=LAPTOPS, seed=st.sampled_from([1, LEFT, RIGHT]))
+    def correct_a_subject_and_merge(self, index: int, seed: int) -> None:
+        self.subjects[seed] = f"rat{next(self.numbers)}"
+        self.write_sources(self.laptops[index])
+        self.merge(1 - index, "theirs")
+        STEPS["merged rows"] += 1
+
+    @rule(index=LAPTOPS)
+    def swap_region_names(self, index: int) -> None:
+        laptop = self.laptops[index]
+        laptop.region_names = {LEFT: laptop.region_names[RIGHT], RIGHT: laptop.region_names[LEFT]}
+        self.write_sources(laptop)
+        STEPS["swaps of region names"] += 1
+
+    @now_and_then
+    @rule(is_shared=st.booleans())
+    def add_or_remove_a_duplicate(self, is_shared: bool) -> None:
+        self.num_cheap_steps = 0
+        if any(seed == DUPLICATE for laptop in self.laptops for seed, _ in laptop.page):
+            return
+        # The name sorts before that of the original.
+        name = f"-{file_name(next(self.numbers), is_shared)}"
+        for laptop in self.laptops:
+            if DUPLICATE in laptop.paths:
+                (laptop.folder / laptop.paths.pop(DUPLICATE)).unlink()
+            else:
+                laptop.paths[DUPLICATE] = f"{laptop.paths[0].partition('/')[0]}/{name}"
+                laptop.write_video(DUPLICATE)
+            self.write_sources(laptop)
+            self.check_folds(laptop)
+        STEPS["duplicates"] += 1
+
     @rule(index=LAPTOPS, side=st.sampled_from(["page", "file"]))
     def resolve(self, index: int, side: str) -> None:
         laptop = self.laptops[index]
         assert command("resolve", laptop.run, f"--{side}", "all") == 0
         for seed in self.conflicts(laptop):
             coding = laptop.page[seed, ""]
-            # Keeping the page's version overrules the label file wherever the two differ.
-            overruled = {slot for slot in range(NUM_SLOTS) if coding.slots[slot] != self.listed[seed][slot]}
-            kept = replace(coding, base=self.listed[seed], touched=coding.touched | overruled)
+            kept = replace(coding, base=self.listed[seed])
             kept = kept if side == "page" else PageCoding()
             laptop.page[seed, ""] = replace(kept, history=coding.history | {next(self.numbers)})
-            self.states[laptop.page[seed, ""].history] = laptop.page[seed, ""]
             STEPS["resolved conflicts"] += 1
 
     @rule(index=LAPTOPS, side=st.sampled_from(["ours", "theirs"]))
@@ -297,39 +351,25 @@ class Study(RuleBasedStateMachine):
         laptop, other = self.laptops[index], self.laptops[1 - index]
         session = laptop.session()
         report = merge_copy(session, other.run, lambda num: dict.fromkeys(range(1, num + 1), side))
-        titles = [conflict.partition(":")[0] for conflict in report.conflicts]
+        titles = [conflict.partition(":")[0] for conflict in report.conflicts if "in the sheet" not in conflict]
         listed = {(laptop.seed_of(title), title.partition(" by ")[2]) for title in titles}
         assert not merge_copy(session, other.run).changes
 
         for key, theirs in other.page.items():
             ours = laptop.page.get(key, PageCoding())
             history = ours.history | theirs.history
-            is_independent = not (ours.history & theirs.history or ours.touched & theirs.touched)
             if history in (ours.history, theirs.history):
                 assert key not in listed
                 merged = ours if history == ours.history else theirs
             elif key in listed:
-                assert not is_independent or ours.base != theirs.base
                 merged = ours if side == "ours" else theirs
                 history |= {next(self.numbers)}
                 STEPS["merge conflicts"] += 1
             else:
-                merged = self.combined(ours, theirs)
-                STEPS["combined codings"] += 1
-            laptop.page[key] = self.states[history] = replace(merged, history=history)
-
-    def combined(self, ours: PageCoding, theirs: PageCoding) -> PageCoding:
-        """Without a conflict, no change of either side may be lost."""
-        if ours.slots is None or theirs.slots is None or ours.slots == theirs.slots:
-            return theirs if ours.slots is None else ours
-        assert ours.base == theirs.base
-        ancestor = self.states[ours.history & theirs.history].slots or ours.base
-        slots = []
-        for own, their, base in zip(ours.slots, theirs.slots, ancestor, strict=True):
-            assert own == their or base in (own, their)
-            slots.append(their if own == base else own)
-        has_finished = ours.has_finished or theirs.has_finished
-        return replace(ours, slots=tuple(slots), touched=ours.touched | theirs.touched, has_finished=has_finished)
+                # Without a conflict, no work of either side may be lost.
+                assert ours.slots == theirs.slots or None in (ours.slots, theirs.slots)
+                merged = theirs if ours.slots is None else ours
+            laptop.page[key] = replace(merged, history=history)
 
     def relink(self, laptop: Laptop, *arguments: object) -> None:
         before = {path: path.read_bytes() for path in laptop.folder.glob("labels.*")}
@@ -344,41 +384,45 @@ class Study(RuleBasedStateMachine):
     def compress(self, index: int, moves: bool, keeps_originals: bool) -> None:
         self.num_cheap_steps = 0
         laptop = self.laptops[index]
-        old_folder = laptop.folder / Path(laptop.paths[0]).parent
+        old_folder = laptop.folder / laptop.paths[0].partition("/")[0]
         folder = laptop.folder / f"small{next(self.numbers)}" if moves else old_folder
         laptop.quality = laptop.quality % 5 + 2
-        laptop.paths = {seed: f"{folder.name}/{Path(path).name}" for seed, path in laptop.paths.items()}
-        for seed, path in laptop.paths.items():
-            write_recording(laptop.folder / path, seed, quality=laptop.quality)
+        laptop.paths = {seed: f"{folder.name}/{path.partition('/')[2]}" for seed, path in laptop.paths.items()}
+        for seed in laptop.paths:
+            laptop.write_video(seed)
         if moves and not keeps_originals:
             shutil.rmtree(old_folder)
         self.relink(laptop, *[folder] * moves)
 
     @now_and_then
-    @rule(seed=SEEDS)
-    def rename(self, seed: int) -> None:
+    @rule(seed=VIDEOS, is_shared=st.booleans())
+    def rename(self, seed: int, is_shared: bool) -> None:
         self.num_cheap_steps = 0
-        name = f"{next(self.numbers):03}x.mp4"
+        name = file_name(next(self.numbers), is_shared)
         for laptop in self.laptops:
-            path = laptop.folder / laptop.paths[seed]
-            path.rename(path.with_name(name))
-            laptop.paths[seed] = f"{path.parent.name}/{name}"
-            self.relink(laptop, path.parent)
+            if seed in laptop.paths:
+                folder = laptop.folder / laptop.paths[seed].partition("/")[0]
+                (folder / name).parent.mkdir(exist_ok=True)
+                (laptop.folder / laptop.paths[seed]).rename(folder / name)
+                laptop.paths[seed] = f"{folder.name}/{name}"
+                self.relink(laptop, folder)
 
     @now_and_then
-    @rule(first=SEEDS)
-    def swap_names_and_correct_the_labels(self, first: int) -> None:
+    @rule(first=LISTED_SEEDS, second=st.sampled_from([2, LEFT]))
+    def swap_names_and_correct_the_labels(self, first: int, second: int) -> None:
         self.num_cheap_steps = 0
-        second = first % 3 + 1
+        if first == 1 and DUPLICATE in self.laptops[0].paths:
+            # Nothing but its name tells a video from its duplicate.
+            return
         for laptop in self.laptops:
             laptop.paths[first], laptop.paths[second] = laptop.paths[second], laptop.paths[first]
             for seed in (first, second):
-                write_recording(laptop.folder / laptop.paths[seed], seed, quality=laptop.quality)
+                laptop.write_video(seed)
             self.write_sources(laptop)
             self.check_folds(laptop)
 
     @now_and_then
-    @rule(index=LAPTOPS, seed=SEEDS)
+    @rule(index=LAPTOPS, seed=st.sampled_from([2, LEFT]))
     def trim_by_mistake(self, index: int, seed: int) -> None:
         self.num_cheap_steps = 0
         laptop = self.laptops[index]
@@ -386,11 +430,11 @@ class Study(RuleBasedStateMachine):
         if not laptop.recordings()[seed].annotated:
             return
         path = laptop.folder / laptop.paths[seed]
-        write_recording(path, seed, seconds=SECONDS - 0.5)
+        laptop.write_video(seed, seconds=SECONDS - 0.5)
         with pytest.raises(UserError, match=path.name):
             self.check_labels(laptop)
-        assert command("relink", laptop.run, path.parent, "--yes") == 2
-        write_recording(path, seed, quality=laptop.quality)
+        assert command("relink", laptop.run, "--yes") == 2
+        laptop.write_video(seed)
 
     @now_and_then
     @rule(index=LAPTOPS)
@@ -407,7 +451,7 @@ class Study(RuleBasedStateMachine):
         STEPS["comparisons of folds"] += 1
         folds = {}
         for row in read_table(spec.manifest / MANIFEST).to_pylist():
-            seed = laptop.seed_of(row["path"])
+            seed = laptop.seed_of(row["id"])
             is_coded = any(self.current(laptop, seed, coder) != UNCODED for coder in ("", "Ann", "Ben"))
             expected = "unlabeled" if not is_coded else "validation" if seed == self.test_seed else "train"
             assert row[f"subset_{spec.final_split}"] == expected

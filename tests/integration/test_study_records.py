@@ -7,16 +7,18 @@ from pathlib import Path
 import numpy as np
 import pandas as pd
 import pytest
+from pympi.Elan import Eaf
 from safetensors.numpy import load_file
 from small_fit import square_frames, write_clips, write_video
 from study_files import code, coded_bouts, scan_dataset, write_labels, write_recording
 
-from flowdistill import UserError, fit, load_results, read_observations
+from flowdistill import StudyResults, UserError, fit, load_results, read_observations
 from flowdistill.__main__ import main
 from flowdistill.api.runs import open_run
 from flowdistill.labels.file_order import natural_order, order_doubt
 from flowdistill.labels.listing import listed_recordings
 from flowdistill.study.label_files.rewrite import rewrite_paths
+from flowdistill.study.measures.rater_comparison import compare_raters, pair_coders
 from flowdistill.study.review.session import Session
 from pipeline_lib.artifacts.layout import MANIFEST
 from pipeline_lib.artifacts.tables import read_table
@@ -147,7 +149,7 @@ def test_a_change_of_length_is_an_error_until_it_is_accepted(is_coded_on_page: b
     check(write_labels(Path("events.csv"), BOUTS))
     name = "c" if is_coded_on_page else "b"
     code(Session(Path("run"), "Ann"), "c.mp4", [("walk", 2, 4)])
-    write_recording(f"videos/{name}.mp4", 1, seconds=9)
+    write_recording(f"videos/{name}.mp4", "abc".index(name), seconds=9)
 
     assert run("fit run --dry-run") == run("relink run --yes") == 2
     assert capsys.readouterr().err.count("9.00 s") == 2
@@ -359,7 +361,7 @@ def test_a_merge_does_not_apply_the_row_of_joined_files_to_one_of_them_and_repor
     ("name", "template"),
     [("sheet.csv", "file,subject\n../videos/a.mp4,rat{}\n"), ("regions.csv", f"{REGIONS_HEADER}left,0,0,2{{}},32\n")],
 )
-def test_a_corrected_cell_is_no_conflict_and_a_choice_holds_in_later_merges(name: str, template: str) -> None:
+def test_a_corrected_row_is_no_conflict_and_a_choice_holds_in_later_merges(name: str, template: str) -> None:
     check("videos", kind="recordings")
     Path("run", name).write_text(template.format(0))
     Session(Path("run"))
@@ -382,6 +384,8 @@ def test_a_corrected_cell_is_no_conflict_and_a_choice_holds_in_later_merges(name
     correct(run=4, ben=6)
     assert run("merge run ben") == 2
     assert run("merge run ben --ours 1") == 0
+    [discarded] = Path("run/codings/history").glob(f"*{name}")
+    assert "6" in discarded.read_text()
     merge_both_ways(4)
 
 
@@ -398,7 +402,7 @@ def test_the_regions_are_not_merged_if_the_sheet_cannot_be() -> None:
 
 
 @pytest.mark.slow
-def test_a_merge_refuses_a_name_that_stands_for_different_classes_and_combines_edits_after_a_new_class() -> None:
+def test_a_merge_refuses_a_name_that_stands_for_different_classes() -> None:
     check(write_labels(Path("events.csv"), BOUTS))
     ann, ben = Session(Path("run")), Session(shutil.copytree(Path("run"), Path("ben")))
     ann.save([{"action": "rename", "label": "walk", "name": "amble"}])
@@ -406,48 +410,54 @@ def test_a_merge_refuses_a_name_that_stands_for_different_classes_and_combines_e
     code(ben, "c.mp4", [("walk", 1, 2)])
     assert run("merge run ben") == run("merge ben run") == 2
 
-    code(ben, "a.mp4", [("walk", 8, 9)], done=None)
+    code(ben, "b.mp4", [("walk", 8, 9)], done=None)
     ben.save([{"action": "rename", "label": "walk", "name": "amble"}])
     assert run("merge run ben") == run("merge ben run") == 0
-    expected = [("amble", 1, 3), ("walk", 5, 6), ("amble", 8, 9)]
-    assert sorted(coded_bouts("run")["a"]) == sorted(coded_bouts("ben")["a"]) == sorted(expected)
+    assert coded_bouts("run") == coded_bouts("ben")
+    assert coded_bouts("run")["a"] == [("amble", 1, 3), ("walk", 5, 6)]
+    assert coded_bouts("run")["b"] == [("amble", 5, 7), ("amble", 8, 9)]
     assert coded_bouts("run")["c"] == [("amble", 1, 2)]
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("keeps_page_open", [False, True])
-def test_edits_at_different_times_of_one_coding_are_combined_in_every_round(keeps_page_open: bool) -> None:
+def test_a_coding_is_merged_as_a_whole_and_an_undo_reaches_the_other_copy() -> None:
     check(write_labels(Path("study.boris"), BOUTS))
-    code(Session(Path("run")), "a.mp4", [("walk", 3.5, 4)], done=None)
-    ben = Session(copy_project("ben"))
-    ann = Session(Path("run"))
-    expected = [("walk", 1, 3), ("walk", 3.5, 4)]
+    ann, ben = Session(Path("run")), Session(copy_project("ben"))
+    code(ann, "a.mp4", [("walk", 5, 6)], done=None)
+    code(ben, "a.mp4", [("walk", 8, 9)], done=None)
+    assert run("merge run ben/run") == 2
+    assert run("merge run ben/run --ours 1") == run("merge ben/run run") == 0
+    assert coded_bouts("run")["a"] == coded_bouts("ben/run")["a"] == [("walk", 1, 3), ("walk", 5, 6)]
+    [discarded] = Path("run/codings/history").glob("*.json")
+    assert ["bout", "walk", 8, 9] in json.loads(discarded.read_text())["marks"]
 
-    for start, commands in [(5, ["run ben/run"]), (7, ["run ben/run", "ben/run run"]), (9, ["ben/run run"])]:
-        if not keeps_page_open:
-            ann, ben = Session(ann.run), Session(ben.run)
-        code(ann, "a.mp4", [("walk", start, start + 0.5)], done=None)
-        step = code(ben, "a.mp4", [("walk", start + 1, start + 1.5)], done=None)
-        expected += [("walk", start, start + 0.5), ("walk", start + 1, start + 1.5)]
-        for command in commands:
-            assert run(f"merge {command}") == 0
-            assert coded_bouts(command.split()[0])["a"] == expected
-    with pytest.raises(UserError, match="edited since"):
-        ben.undo(step)
-
-    # An undo reaches a copy that has already received the bout, also after a rename and a relink.
     step = code(ben, "a.mp4", [("walk", 11, 11.5)], done=None)
     assert run("merge run ben/run") == 0
     ben.undo(step)
-    code(ann, "a.mp4", [("walk", 0, 0.5)], done=None)
     ann.save([{"action": "rename", "label": "walk", "name": "amble"}])
     write_recording("videos/a.mp4", 0, quality=5)
     assert run("relink run --yes") == run("merge run ben/run") == 0
-    assert coded_bouts("run")["a"] == [("amble", *bout[1:]) for bout in [("walk", 0, 0.5), *expected]]
+    assert coded_bouts("run")["a"] == [("amble", 1, 3), ("amble", 5, 6)]
 
-    code(Session(Path("run")), "a.mp4", [("amble", 11, 11.5)], done=None)
-    code(ben, "a.mp4", [("walk", 11.2, 11.8)], done=None)
-    assert run("merge run ben/run") == 2
+
+@pytest.mark.slow
+def test_the_trials_of_one_file_are_merged_separately() -> None:
+    Path("sheet.csv").write_text("file,observation,start,end\nvideos/a.mp4,first,0,6\nvideos/a.mp4,second,6,12\n")
+    check("videos", kind="recordings", sheet="sheet.csv")
+    ann, ben = Session(Path("run")), Session(copy_project("ben"))
+
+    def bouts() -> list[tuple]:
+        return [event[1:3] for one in ann.codings.recordings() for event in one.events]
+
+    code(ann, "first", [("walk", 1, 2)], done=(0, 6))
+    code(ben, "second", [("walk", 7, 8)], done=(6, 12))
+    assert run("merge run ben/run") == run("merge ben/run run") == 0
+    assert bouts() == [(1, 2), (7, 8)]
+
+    code(ann, "first", [("walk", 3, 4)], done=None)
+    code(ben, "second", [("walk", 9, 10)], done=None)
+    assert run("merge run ben/run --ours 1 --theirs 2") == 0
+    assert bouts() == [(1, 2), (3, 4), (7, 8), (9, 10)]
 
 
 @pytest.mark.slow
@@ -455,16 +465,197 @@ def test_a_merge_imports_the_absence_of_a_new_class_and_the_results_report_unuse
     check(write_labels(Path("events.csv"), BOUTS))
     code(Session(Path("run")), "c.mp4", [("walk", 1, 2)])
     ann, ben = Session(Path("run")), Session(copy_project("ben"))
-    code(ann, "c.mp4", [("walk", 9, 10)], done=None)
+    code(ann, "b.mp4", [("walk", 9, 10)], done=None)
     ben.save([{"action": "define", "label": "rear"}])
     code(ben, "c.mp4", [], done=(0, 6))
 
     assert run("merge run ben/run") == 0
     [recording] = [one for one in ann.codings.recordings() if one.file.endswith("c.mp4")]
     assert recording.unscored == {"rear": [(6, 12)]}
-    assert coded_bouts("run")["c"] == [("walk", 1, 2), ("walk", 9, 10)]
+    assert coded_bouts("run")["c"] == [("walk", 1, 2)]
 
     code(Session(Path("run"), "Cy"), "c.mp4", [("walk", 4, 5)], done=None)
     caplog.clear()
     load_results("run")
     assert "Cy" in caplog.text
+
+
+def arena_bouts(folder: str) -> dict[tuple[str, bool], tuple[str, list]]:
+    """Return the subject and the bouts of each coded arena, by its video and by whether it is on the left."""
+    recordings = [one for one in Session(Path(folder)).codings.recordings() if one.events]
+    return {
+        (Path(one.file).stem, one.region.left < 12): (one.subject, [event[1:3] for event in one.events])
+        for one in recordings
+    }
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("margin", "choice"), [(0, ""), (2, "--ours 1"), (2, "--theirs 1")])
+def test_arenas_are_merged_by_their_boxes_although_the_coders_named_them_differently(margin: int, choice: str) -> None:
+    check("videos", kind="recordings")
+    ann, ben = Session(Path("run"), "Ann"), Session(shutil.copytree(Path("run"), Path("ben")), "Ben")
+    drawings = [[(0, 0, 24, 32), (24, 0, 24, 32)], [(24 + margin, 0, 24 - margin, 32), (0, margin, 24, 32 - margin)]]
+    for session, boxes, video in zip((ann, ben), drawings, "ab", strict=True):
+        session.set_regions(next(iter(session.labels.videos.values())), {"1st": boxes[0], "2nd": boxes[1]}, True)
+        for number, name in enumerate(("1st", "2nd"), 1):
+            code(session, f"{video}.mp4 ({name})", [("walk", number, number + 1)])
+            [recording] = [one for one in session.labels.videos.values() if one.name == f"{video}.mp4 ({name})"]
+            session.set_subject(recording, f"{video}{number}")
+
+    assert run(f"merge run ben {choice}") == run("merge ben run") == 0
+    expected = {
+        ("a", True): ("a1", [(1, 2)]),
+        ("a", False): ("a2", [(2, 3)]),
+        ("b", False): ("b1", [(1, 2)]),
+        ("b", True): ("b2", [(2, 3)]),
+    }
+    assert arena_bouts("run") == arena_bouts("ben") == expected
+
+
+@pytest.mark.slow
+def test_a_coding_is_not_relinked_to_another_trial_of_the_same_name_and_length(capsys) -> None:
+    Path("sheet.csv").write_text("file,subject\nvideos/a.mp4,rat1\nvideos/b.mp4,rat2\n")
+    check("videos", kind="recordings", sheet="sheet.csv")
+    for name in "ab":
+        code(Session(Path("run")), f"{name}.mp4", EXPECTED[name])
+    write_recording("archive/cohort1/renamed.mp4", 1, quality=5)
+    write_recording("archive/cohort2/a.mp4", 7)
+    write_recording("archive/cohort2/b.mp4", 8)
+    Path("videos/b.mp4").unlink()
+
+    assert run("relink run archive --yes") == 0
+    assert "cohort2/a.mp4" in capsys.readouterr().out
+    assert run("relink run archive --yes --match videos/a.mp4=cohort2/a.mp4") == 2
+    assert list(pd.read_csv("sheet.csv")["file"]) == ["videos/a.mp4", "archive/cohort1/renamed.mp4"]
+    coded = {one.subject: one.events[0][:3] for one in Session(Path("run")).codings.recordings() if one.events}
+    assert coded == {"rat1": EXPECTED["a"][0], "rat2": EXPECTED["b"][0]}
+
+
+@pytest.mark.slow
+def test_a_coded_video_that_was_replaced_in_place_keeps_its_coding_from_the_new_images() -> None:
+    check(write_labels(Path("events.csv"), BOUTS))
+    code(Session(Path("run")), "c.mp4", [("walk", 2, 4)])
+    write_recording("videos/c.mp4", 7)
+    write_recording("videos/a.mp4", 0, quality=5)
+    assert run("relink run --yes") == run("relink run --yes --accept-length c.mp4") == run("fit run --dry-run") == 2
+
+    write_recording("videos/c.mp4", 2, quality=5)
+    assert run("relink run --yes") == 0
+    assert coded_bouts("run")["c"] == [("walk", 2, 4)]
+
+
+@pytest.mark.slow
+def test_videos_on_two_drives_are_relinked_one_drive_at_a_time() -> None:
+    bouts = {}
+    for drive, name in [("d", "a"), ("e", "b")]:
+        Path(drive).mkdir()
+        bouts[Path(f"videos/{name}.mp4").rename(f"{drive}/{name}.mp4").absolute().as_posix()] = EXPECTED[name]
+    Path("project").mkdir()
+    check(write_labels(Path("project/events.csv"), bouts))
+    Path("d").rename("f")
+    Path("e").rename("g")
+
+    assert run("relink run f --yes") == run("relink run g --yes") == run("fit run --dry-run") == 0
+    assert coded_bouts("run") == {name: EXPECTED[name] for name in "ab"}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed_here", [1, 7, None])
+def test_a_merge_adds_the_row_and_coding_of_a_namesake_only_if_its_images_are_here(
+    seed_here: int | None, capsys
+) -> None:
+    write_recording("days/1/cam.mp4", 0)
+    Path("sheet.csv").write_text("file,subject\ndays/1/cam.mp4,rat1\n")
+    check("days", kind="recordings", sheet="sheet.csv")
+    ben = copy_project("ben")
+    write_recording("ben/days/2/cam.mp4", 1)
+    Path("ben/sheet.csv").write_text("file,subject\ndays/1/cam.mp4,rat1\ndays/2/cam.mp4,rat2\n")
+    code(Session(ben), "2/cam", [("walk", 2, 4)])
+    if seed_here:
+        write_recording("days/2/cam.mp4", seed_here, quality=5)
+
+    assert run("merge run ben/run") == run("fit run --dry-run") == 0
+    coded = {
+        one.subject: len(one.events) for one in Session(Path("run")).codings.recordings() if one.subject or one.events
+    }
+    assert coded == ({"rat1": 0, "rat2": 1} if seed_here == 1 else {"rat1": 0})
+    assert ("not merged" in capsys.readouterr().out) == (seed_here != 1)
+
+
+def test_a_path_that_exists_wins_over_its_namesake_in_the_folder_of_videos() -> None:
+    write_recording("cohort2/a.mp4", 7)
+    Path("sheet.csv").write_text("file,subject\ncohort2/a.mp4,new\nmoved/a.mp4,old\n")
+    labels = write_labels(Path("events.csv"), {"cohort2/a.mp4": [("walk", 8, 9)], "moved/a.mp4": [("walk", 1, 3)]})
+
+    scan = scan_dataset(labels, sheet=Path("sheet.csv"), videos=Path("videos").absolute().as_posix())
+    recordings = {Path(one.file).parent.name: (one.subject, one.events[0].start) for one in scan.recordings}
+    assert recordings == {"cohort2": ("new", 8), "videos": ("old", 1)}
+    assert any("cohort2" in message for message in scan.notes.messages())
+
+
+@pytest.mark.slow
+def test_the_results_use_label_files_that_arrive_or_change_after_the_fit() -> None:
+    Path("videos/a.csv").write_text("label,start,end\nwalk,1,3\n")
+    check("videos")
+    session = Session(Path("run"))
+
+    def durations(results: StudyResults) -> list[float]:
+        return list(results.table()["total_seconds"].dropna())
+
+    Path("videos/b.csv").write_text("label,start,end\nwalk,5,8\n")
+    assert durations(load_results("run")) == durations(session.results()) == [2, 3]
+    Path("videos/a.csv").write_text("label,start,end\nwalk,1,2.5\n")
+    assert durations(session.results()) == [1.5, 3]
+    Path("videos/a.csv").unlink()
+    assert durations(load_results("run")) == durations(session.results()) == [3]
+
+
+def write_double_coding(source: str, bouts: dict[tuple[str, str], list[tuple[float, float]]]) -> Path:
+    """Write the bouts of each video and coder as a label file, and return what to pass to `fit`."""
+    if source == "csv":
+        rows = []
+        for (video, coder), spans in bouts.items():
+            events = [f"walk,{start},{end}" for start, end in spans]
+            rows += [f"videos/{video}.mp4,{coder},{event}" for event in events or [",,"]]
+        Path("events.csv").write_text("\n".join(["path,coder,label,start,end", *rows]))
+        return Path("events.csv")
+
+    if source.startswith("boris"):
+        observations = {}
+        for (video, coder), spans in bouts.items():
+            observations[f"{video} {coder}"] = {
+                "type": "MEDIA",
+                "file": {"1": [f"videos/{video}.mp4"]},
+                "media_info": {"length": {f"videos/{video}.mp4": 12}},
+                "events": [[time, "", "walk", "", ""] for span in spans for time in span],
+                "independent_variables": {"coder": coder} if source == "boris" else {},
+            }
+        behaviors = {"0": {"code": "walk", "type": "State event"}}
+        Path("study.boris").write_text(json.dumps({"behaviors_conf": behaviors, "observations": observations}))
+        return Path("study.boris")
+
+    documents = {}
+    for (video, coder), spans in bouts.items():
+        name = video if source == "elan tiers" else f"{video}_{coder}"
+        if name not in documents:
+            documents[name] = Eaf()
+            documents[name].add_linked_file(f"{video}.mp4", f"./{video}.mp4", "video/mp4")
+        documents[name].add_tier(f"behavior_{coder}", ann=coder)
+        for start, end in spans:
+            documents[name].add_annotation(f"behavior_{coder}", 1000 * start, 1000 * end, "walk")
+    for name, document in documents.items():
+        document.to_file(f"videos/{name}.eaf")
+    return Path("videos")
+
+
+@pytest.mark.parametrize("source", ["csv", "boris", "boris without coders", "elan files", "elan tiers"])
+def test_an_observation_in_which_the_second_coder_saw_nothing_counts_in_the_agreement(source: str) -> None:
+    seen = {"a": [(1, 2)], "b": [(1, 2), (4, 6)], "c": [(1, 2), (4, 6), (8, 11)]}
+    bouts = {(video, coder): spans for video, spans in seen.items() for coder in ("Ann", "Ben")}
+    recordings = scan_dataset(write_double_coding(source, bouts | {("c", "Ben"): []})).recordings
+    assert sorted(len(one.events) for one in recordings) == [1, 2, 3]
+
+    [raters] = pair_coders(recordings, ["walk"])
+    agreements = {one.measure: one for one in compare_raters(raters, ["walk"]).agreements}
+    assert {one.num_observations for one in agreements.values()} == {3}
+    assert agreements["bouts"].bias == pytest.approx(-1) and agreements["bouts"].icc < 0.5

@@ -12,6 +12,8 @@ from small_project import Project
 
 pytestmark = pytest.mark.slow
 
+BRIEF = "--set distillations.mine.overrides.steps=2 --set datasets.mine.num_shards=1"
+
 
 def test_the_other_commands_work_without_the_study_tool(sources: Project, tmp_path: Path) -> None:
     folder = sources.copy(tmp_path / "project").folder
@@ -31,6 +33,7 @@ def test_the_other_commands_work_without_the_study_tool(sources: Project, tmp_pa
         "export run -o exported": "exported/model.onnx",
         f"flow {video} -o flow": "flow/fall00x",
         "run output/manifests/synthetic/summary.json --configfile small.yaml": "output/manifests/synthetic",
+        f"distill clips -o distilled --preset small --cores 2 {BRIEF}": "distilled/output/report/distill_mine.html",
     }
     for arguments, result in results.items():
         done = flowdistill(arguments)

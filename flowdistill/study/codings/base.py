@@ -8,10 +8,8 @@ The same holds for a class of the label file that was renamed or deleted on the 
 from abc import ABC, abstractmethod
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
-from pathlib import PurePosixPath
 from typing import NamedTuple
 
-from flowdistill.labels.paths import ends_alike
 from flowdistill.labels.source import CONFLICT_CHECK, REPLACED_CHECK
 from flowdistill.study.codings.edits import Edit, rename_labels
 from flowdistill.study.codings.file_format import (
@@ -25,6 +23,7 @@ from flowdistill.study.codings.file_format import (
 from flowdistill.study.codings.store import CodingStore
 from flowdistill.temporal.colors import PALETTE
 from pipeline_lib.artifacts.checksums import digest
+from pipeline_lib.datasets.matching import video_stem
 from pipeline_lib.datasets.schema import Finding
 from pipeline_lib.utils.errors import first_few
 
@@ -146,21 +145,20 @@ class Codings(ABC):
         return conflicts + self._target_conflicts()
 
     def replaced_videos(self) -> list[str]:
-        """Describe the files that have the name of a coded video, but a different content."""
+        """Describe the files that have the path of a coded video, apart from its suffix, but a different content."""
         unused = self.unused_records()
         files = self.video_files if unused else {}
-        by_stem = defaultdict(list)
-        for file in files.values():
-            by_stem[PurePosixPath(file.name).stem].append(file)
+        by_path = {video_stem(file.name): file for file in files.values()}
 
         descriptions = set()
-        # An identical twin that is gone has not been replaced.
-        for coded in (record.video for record in unused if record.video.content.partition("#")[0] not in files):
-            for file in (file for file in by_stem[PurePosixPath(coded.name).stem] if ends_alike(file.name, coded.name)):
-                change = ""
-                if coded.seconds and file.seconds and abs(coded.seconds - file.seconds) > LENGTH_TOLERANCE_SECONDS:
-                    change = f" lasted {coded.seconds:.2f} s when it was coded, and now lasts {file.seconds:.2f} s"
-                descriptions.add(file.name + change)
+        for coded in (record.video for record in unused if record.video.content not in files):
+            file = by_path.get(video_stem(coded.name))
+            if file is None:
+                continue
+            change = ""
+            if coded.seconds and file.seconds and abs(coded.seconds - file.seconds) > LENGTH_TOLERANCE_SECONDS:
+                change = f" lasted {coded.seconds:.2f} s when it was coded, and now lasts {file.seconds:.2f} s"
+            descriptions.add(file.name + change)
         return sorted(descriptions)
 
     @property

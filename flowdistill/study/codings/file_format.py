@@ -6,23 +6,27 @@ from collections.abc import Iterable, Mapping
 from pathlib import PurePosixPath
 from typing import Annotated, Literal, NamedTuple, Self
 
-from pydantic import BaseModel, ConfigDict, Field, TypeAdapter, model_validator
+from pydantic import BaseModel, ConfigDict, Field, NonNegativeInt, PositiveInt, TypeAdapter, model_validator
 
 from flowdistill.study.codings.edits import VideoKey, rename_labels
 from flowdistill.study.codings.marks import ROUNDING_SECONDS, Mark, Marks
 from flowdistill.temporal.events import Span
+from flowdistill.temporal.regions import Region
 from pipeline_lib.artifacts.checksums import digest
 
 Labels = tuple[str, ...]
+Box = tuple[NonNegativeInt, NonNegativeInt, PositiveInt, PositiveInt]
 LENGTH_TOLERANCE_SECONDS = 0.25
 """How much the length of a video may change when it is remuxed or compressed."""
 
 
 class RecordKey(NamedTuple):
-    """Identifies a record by its video and by its coder's name in lowercase."""
+    """Identifies a record by its video, its coder's name in lowercase, and the ``box`` and ``twin`` of a coding."""
 
     video: VideoKey
     coder: str = ""
+    box: Box | None = None
+    twin: int = 1
 
 
 SETTINGS_KEY = RecordKey(VideoKey(""))
@@ -36,10 +40,12 @@ class CodedVideo(_Model):
     """The video file that was coded."""
 
     name: str
-    """The path below the folder of videos. It appears in messages, and never decides which video is meant."""
+    """The path below the folder of videos. It appears in messages, and only tells identical files apart."""
     content: str = Field(min_length=1)
     """The digest of the file's size and of its first and last 64 KiB."""
     seconds: float | None = None
+    size: tuple[PositiveInt, PositiveInt] | None = None
+    """The width and height of a recording, in pixels."""
 
 
 class _Record(_Model):
@@ -85,6 +91,8 @@ class ClassStyle(_Model):
 class Settings(_Record):
     """The choices that concern the whole study."""
 
+    model_config = ConfigDict(extra="ignore")
+
     kind: Literal["study"] = "study"
     styles: dict[str, ClassStyle] = {}
     defined: Labels = ()
@@ -97,7 +105,7 @@ class Settings(_Record):
     """Like ``renamed``, but for all classes. Earlier models and other copies of the run may use the former names."""
     training_coder: str | None = None
     copies: tuple[tuple[str, str], ...] = ()
-    """The digests of each video before and after ``relink``. Only ``merge`` uses them, to match the codings."""
+    """The digests of each video and of a copy that ``relink`` has confirmed. Only ``merge`` uses them."""
 
     @property
     def key(self) -> RecordKey:
@@ -180,7 +188,12 @@ class CodingRecord(_Record):
 
     kind: Literal["coding"] = "coding"
     video: CodedVideo
+    twin: int = 1
+    """Which of several identical files was coded. Each of them has codings of its own."""
+    box: Box | None = None
+    """The left, top, width and height of the part of the frame that was coded, or None for the whole frame."""
     region: str = ""
+    """The name that the box had at the first edit. The box decides to which region the record applies."""
     coder: str = ""
     is_blind: bool = True
     """Whether all labels were made in blind mode."""
@@ -195,7 +208,9 @@ class CodingRecord(_Record):
     """The label file's marks for this time at the last edit, by which a later change of that file is detected."""
 
     @model_validator(mode="after")
-    def _check_times(self) -> Self:
+    def _check_box_and_times(self) -> Self:
+        if self.region and self.box is None:
+            raise ValueError(f'the region {self.region} needs its "box", as [left, top, width, height]')
         for mark in self.marks:
             if not 0 <= mark.start <= mark.end:
                 raise ValueError(f"the {mark.kind} at {mark.start:g} s must start at 0 s or later, and before its end")
@@ -204,12 +219,24 @@ class CodingRecord(_Record):
     @property
     def key(self) -> RecordKey:
         """The key of the record."""
-        return RecordKey(VideoKey(self.video.content, region=self.region), self.coder.casefold())
+        return RecordKey(VideoKey(self.video.content, region=self.region), self.coder.casefold(), self.box, self.twin)
+
+    @property
+    def file_and_coder(self) -> tuple[str, int, str]:
+        """The content, the twin and the coder in lowercase, which the records of all regions of a file share."""
+        return self.video.content, self.twin, self.coder.casefold()
+
+    @property
+    def area(self) -> Region | None:
+        """The region that was coded, or None for the whole frame."""
+        return Region(self.region, *self.box) if self.box else None
 
     @property
     def title(self) -> str:
         """A description for messages."""
-        name = f"{self.video.name} ({self.region})" if self.region else self.video.name
+        name = self.video.name
+        if self.box:
+            name += f" ({self.region}={','.join(map(str, self.box))})"
         return f"{name} by {self.coder}" if self.coder else name
 
     @property
@@ -229,7 +256,7 @@ class CodingRecord(_Record):
 
     def emptied(self) -> Self:
         """Return a record that has the same effect as a missing one."""
-        return type(self)(video=self.video, region=self.region, coder=self.coder)
+        return type(self)(video=self.video, twin=self.twin, box=self.box, region=self.region, coder=self.coder)
 
     def with_marks(self, periods: Iterable[Span], marks: Marks, copied: Marks) -> Self:
         """Return a copy with different ``trials``, ``marks`` and ``copied`` marks."""
@@ -238,7 +265,8 @@ class CodingRecord(_Record):
 
     def attached_to(self, video: CodedVideo) -> Self:
         """Move the record to another copy of its video. If that is only a little longer, so are the last marks."""
-        record = self.model_copy(update={"video": video})
+        box = self.area.scaled(self.video.size, video.size).box if self.area else None
+        record = self.model_copy(update={"video": video, "box": box})
         old_end, new_end = self.video.seconds, video.seconds
         if old_end is None or new_end is None or old_end == new_end:
             return record

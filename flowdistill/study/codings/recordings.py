@@ -1,17 +1,20 @@
 """Combine the codings of recordings in the user's label files with those that were made on the page.
 
 A record belongs to one video file and counts time from the beginning of that file. Its marks therefore stay on the
-right frames when the sheet later joins, separates or reorders files, or moves the start of a trial.
+right frames when the sheet later joins, separates or reorders files, or moves the start of a trial. It applies to
+the region that shows the box in which it was coded, whatever that region is called now.
 """
 
 import math
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import replace
+from itertools import count
 from typing import NamedTuple
 
+from flowdistill.labels.paths import pair_paths
 from flowdistill.study.codings.base import CONFLICT_REFUSAL, Codings, Conflict
-from flowdistill.study.codings.edits import Edit, VideoKey
+from flowdistill.study.codings.edits import Edit
 from flowdistill.study.codings.file_format import (
     LENGTH_TOLERANCE_SECONDS,
     CodedVideo,
@@ -23,6 +26,7 @@ from flowdistill.study.codings.marks import ROUNDING_SECONDS, Mark, Marks
 from flowdistill.study.codings.store import CodingStore
 from flowdistill.study.label_files.coders import combine_coders, overruled_coders
 from flowdistill.temporal.events import Coding, Recording, Span, VideoFile, intersect_spans, merge_spans, subtract_spans
+from flowdistill.temporal.regions import Region, pair_regions
 from pipeline_lib.datasets.schema import UNLABELED
 from pipeline_lib.utils.errors import UserError, first_few
 
@@ -39,14 +43,14 @@ class Part(NamedTuple):
     """The part of a trial that one file shows.
 
     Attributes:
-        key: The content of the file, and the region.
         file: The file.
+        region: The region, or None for the whole frame.
         offset: The time at which the file begins on the clock of the observation.
         span: The trial on the clock of the file. Its end is infinite if the trial lasts until the last file ends.
     """
 
-    key: VideoKey
     file: VideoFile
+    region: Region | None
     offset: float
     span: Span
 
@@ -73,8 +77,35 @@ def trial_parts(recording: Recording) -> list[Part]:
     for file, offset, next_offset in zip(recording.videos, offsets, [*offsets[1:], math.inf], strict=True):
         span = Span(round(max(recording.start - offset, 0.0), 6), round(min(end, next_offset) - offset, 6))
         if span.start < span.end:
-            parts.append(Part(VideoKey(file.content, region=recording.observation.region_name), file, offset, span))
+            parts.append(Part(file, recording.region, offset, span))
     return parts
+
+
+def number_twins(files: Iterable[tuple[str, str]], records: Iterable[VideoRecord]) -> dict[str, int]:
+    """Assign numbers to identical files, so that each keeps its codings when a duplicate is added or removed.
+
+    Args:
+        files: The name and the content of each file.
+        records: The records, which say under which name each number was coded.
+
+    Returns:
+        The ``twin`` of each file, by its name.
+    """
+    coded_names: dict[str, dict[int, str]] = defaultdict(dict)
+    for record in sorted(records, key=lambda record: (record.key.twin, record.edited)):
+        coded_names[record.video.content][record.key.twin] = record.video.name
+    names_by_content = defaultdict(list)
+    for name, content in sorted(set(files)):
+        names_by_content[content].append(name)
+
+    twins = {}
+    for content, names in names_by_content.items():
+        numbers = list(coded_names[content])
+        pairs = pair_paths(names, list(coded_names[content].values()))
+        unused = count(max(numbers, default=0) + 1)
+        for index, name in enumerate(names):
+            twins[name] = numbers[pairs[index]] if index in pairs else next(unused)
+    return twins
 
 
 def _differences(first: Iterable[Mark], second: Iterable[Mark], seconds: float) -> tuple[list[Mark], list[Mark]]:
@@ -120,6 +151,9 @@ class RecordingCodings(Codings):
     Args:
         store: The records of the run.
         recordings: The recordings with the labels from the user's files.
+
+    Attributes:
+        twins: The result of ``number_twins`` for the files of the recordings.
     """
 
     def __init__(self, store: CodingStore, recordings: Sequence[Recording]) -> None:
@@ -128,26 +162,54 @@ class RecordingCodings(Codings):
         super().__init__(store, ((event.label, f"{event.end - event.start:.3f}") for event in events))
         self.listed = recordings
         self.parts = list(map(trial_parts, recordings))
-        self._keys = {part.key for parts in self.parts for part in parts}
+        files = [(file.name, file.content) for recording in recordings for file in recording.videos]
+        self.twins = number_twins(files, store.video_records)
+        self._files = {}
+        self._regions: dict[VideoFile, list[Region | None]] = defaultdict(list)
+        for part in (part for parts in self.parts for part in parts):
+            self._files[part.file.content, self.twins[part.file.name]] = part.file
+            if part.region not in self._regions[part.file]:
+                self._regions[part.file].append(part.region)
         self._states: dict[int, _State] = {}
         self._verified: set[int] = set()
         self._verified_records: object = None
-        self._grouped: tuple[object, dict[VideoKey, list[CodingRecord]]] = (None, {})
+        self._attached_records: object = None
+        self._attached: dict[tuple[VideoFile, Region | None], dict[str, CodingRecord]] = {}
+        self._used: set[RecordKey] = set()
+
+    def _attach_records(self) -> None:
+        """Find the file and the region that each record describes, unless the records have not changed."""
+        records = self.store.records
+        if self._attached_records is records:
+            return
+        groups = defaultdict(list)
+        for record in records.values():
+            if isinstance(record, CodingRecord):
+                groups[record.file_and_coder].append(record)
+
+        attached: dict[tuple[VideoFile, Region | None], dict[str, CodingRecord]] = defaultdict(dict)
+        used = set()
+        for (content, twin, coder), group in groups.items():
+            file = self._files.get((content, twin))
+            if file is None:
+                continue
+            regions = self._regions[file]
+            for index, region_index in pair_regions([record.area for record in group], regions).items():
+                attached[file, regions[region_index]][coder] = group[index]
+                used.add(group[index].key)
+        self._attached, self._used, self._attached_records = attached, used, records
+
+    def _part_records(self, part: Part) -> dict[str, CodingRecord]:
+        """Return the record of each coder, in lowercase, for the file and region of a part."""
+        self._attach_records()
+        return self._attached.get((part.file, part.region), {})
 
     def records(self, target: int) -> list[CodingRecord]:
         """Return the records of all coders for the files of a recording."""
-        source, by_video = self._grouped
-        if source is not self.store.records:
-            by_video = defaultdict(list)
-            for key, record in self.store.records.items():
-                if isinstance(record, CodingRecord):
-                    by_video[key.video].append(record)
-            self._grouped = (self.store.records, by_video)
-        return [record for part in self.parts[target] for record in by_video.get(part.key, ())]
+        return [record for part in self.parts[target] for record in self._part_records(part).values()]
 
     def _record(self, part: Part, coder: str) -> CodingRecord | None:
-        record = self.store.records.get(RecordKey(part.key, coder.casefold()))
-        return record if isinstance(record, CodingRecord) else None
+        return self._part_records(part).get(coder.casefold())
 
     @property
     def video_files(self) -> dict[str, CodedVideo]:
@@ -156,7 +218,8 @@ class RecordingCodings(Codings):
         return {file.content: CodedVideo(**file._asdict()) for file in files}
 
     def _is_used(self, record: VideoRecord) -> bool:
-        return record.key.video in self._keys
+        self._attach_records()
+        return record.key in self._used
 
     def revision(self, target: int, coder: str | None = None) -> int:
         """Return a number that changes with every edit of a recording, or of one coder's labels for it."""
@@ -323,15 +386,19 @@ class RecordingCodings(Codings):
     def _spliced(self, part: Part, coder: str, marks: Marks, listed: Marks) -> CodingRecord:
         """Return a coder's record of a file with new marks for one trial. The marks of other trials are kept."""
         seconds = part.file.seconds if math.isfinite(part.file.seconds) else None
-        video = CodedVideo(name=part.file.name, content=part.file.content, seconds=seconds)
-        record = self._record(part, coder) or CodingRecord(video=video, region=part.key.region, coder=coder)
+        video = CodedVideo(name=part.file.name, content=part.file.content, seconds=seconds, size=part.file.size)
+        record = self._record(part, coder)
+        if record is None:
+            region, box = (part.region.name, part.region.box) if part.region else ("", None)
+            record = CodingRecord(video=video, twin=self.twins[video.name], box=box, region=region, coder=coder)
         outside = subtract_spans([_ALL_TIME], [part.span])
         marks, listed = marks.crop([part.span]), listed.crop([part.span])
         if outside:
             kept = self._with_later_classes(Marks(record.marks).crop(outside), record.classes, Marks())
             marks = Marks.join([kept, marks], part.span)
             listed = Marks.join([Marks(record.copied).crop(outside), listed], part.span)
-        record = record.with_marks(merge_spans([*record.periods, part.span]), marks, listed)
+        # Adjacent trials stay separate, because each of them is merged as a whole.
+        record = record.with_marks(merge_spans([*record.periods, part.span], join_adjacent=False), marks, listed)
         return record.model_copy(update={"video": video, "classes": tuple(self.styles)})
 
     def _discard(self, target: int, coder: str) -> None:

@@ -1,8 +1,7 @@
 """Read and write the folder ``codings/`` of a run, which holds the current state of all work done on the page.
 
 Nothing is replayed. A step rewrites only the records that it changes, so its cost does not depend on the size of the
-study. The subfolder ``history/`` serves for auditing, and no result is computed from it. The subfolder
-``bases/`` keeps each coding as a session first found it, which is the state from which two copies of a run can diverge.
+study. The subfolder ``history/`` serves for auditing, and no result is computed from it.
 """
 
 import json
@@ -22,7 +21,6 @@ from pydantic import TypeAdapter, ValidationError
 from flowdistill.study.codings.file_format import (
     RECORD,
     SETTINGS_KEY,
-    CodingRecord,
     Record,
     RecordKey,
     Settings,
@@ -36,7 +34,6 @@ from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.platforms import check_not_in_use
 
 HISTORY = "history"
-BASES = "bases"
 _JOURNAL = ".journal.json"
 _JOURNAL_CONTENT = TypeAdapter(dict[str, str | None])
 _FILE_NAME = re.compile(r"[^./\\:\x00][^/\\:\x00]*\.json")
@@ -63,7 +60,6 @@ class Step:
         after: The new state of each changed record, which is None for a deleted one.
         notes: The entries for the history.
         discarded: The records of which the history keeps a copy.
-        bases: Codings from another copy of the run, which that copy may go on editing.
     """
 
     id: int
@@ -72,7 +68,6 @@ class Step:
     after: dict[RecordKey, Record | None] = field(default_factory=dict)
     notes: list[Mapping[str, object]] = field(default_factory=list)
     discarded: list[Record] = field(default_factory=list)
-    bases: list[Record] = field(default_factory=list)
 
 
 def _parse(path: Path, content: bytes, signature: object) -> _File:
@@ -86,6 +81,11 @@ def _parse(path: Path, content: bytes, signature: object) -> _File:
             "backup, or move it out of that folder."
         ) from None
     return _File(signature, digest(content.decode()), record)
+
+
+def archive_file(folder: Path, name: str, content: bytes) -> None:
+    """Keep a discarded version of a file in the history of a folder ``codings/``, under a name with today's date."""
+    write_bytes(folder / HISTORY / f"{datetime.now():%Y%m%d}-{secrets.token_hex(3)}-{name}", content)
 
 
 class CodingStore:
@@ -110,7 +110,6 @@ class CodingStore:
         self._session = secrets.token_hex(6)
         self._step: Step | None = None
         self._steps: dict[int, Step] = {}
-        self._edited_versions: dict[RecordKey, dict[str, int]] = {}
         self.refresh()
 
     @property
@@ -269,36 +268,6 @@ class CodingStore:
         assert self._step is not None
         self._step.discarded += records
 
-    def keep_base(self, record: Record) -> None:
-        """Keep a record from another copy of the run for ``base``, as part of the current transaction."""
-        assert self._step is not None
-        self._step.bases.append(record)
-
-    def _base_path(self, key: RecordKey, versions: Mapping[str, int]) -> Path:
-        return self.folder / BASES / f"{digest([key, sorted(versions.items())])[:24]}.json"
-
-    def base(self, key: RecordKey, versions: Mapping[str, int]) -> CodingRecord | None:
-        """Return an earlier state of a coding by its ``versions``, if it was kept."""
-        path = self._base_path(key, versions)
-        with suppress(OSError, ValidationError):
-            return CodingRecord.model_validate_json(path.read_bytes()) if path.is_file() else None
-        return None
-
-    def _write_bases(self, step: Step) -> None:
-        """Keep the codings that a step replaces, unless they are merely this session's previous edit."""
-        bases = list(step.bases)
-        for key, before in step.before.items():
-            after = step.after[key]
-            if after is None or (before and before.versions == after.versions):
-                continue
-            if before and before.versions != self._edited_versions.get(key):
-                bases.append(before)
-            if after.step == step.id:
-                self._edited_versions[key] = after.versions
-        for record in bases:
-            if isinstance(record, CodingRecord):
-                write_bytes(self._base_path(record.key, record.versions), record.to_json())
-
     def _commit(self, step: Step) -> None:
         contents: dict[str, str | None] = {}
         for key, record in step.after.items():
@@ -312,10 +281,7 @@ class CodingStore:
 
         history = self.folder / HISTORY
         for record in step.discarded:
-            write_bytes(
-                history / f"{datetime.now():%Y%m%d}-{secrets.token_hex(3)}-{file_name(record)}", record.to_json()
-            )
-        self._write_bases(step)
+            archive_file(self.folder, file_name(record), record.to_json())
         for name in contents:
             check_not_in_use(self.folder / name)
         if len(contents) > 1:

@@ -1,8 +1,10 @@
 """Assign the rows of label files to coders, and choose whose labels are used at each time."""
 
+import math
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
+from itertools import combinations
 
 from flowdistill.study.codings.marks import ROUNDING_SECONDS
 from flowdistill.temporal.events import (
@@ -18,7 +20,7 @@ from flowdistill.temporal.events import (
     total_seconds,
 )
 from pipeline_lib.datasets.reserved_labels import ANNOTATED, UNSCORED
-from pipeline_lib.datasets.schema import LabelNotes
+from pipeline_lib.datasets.schema import UNLABELED, LabelNotes
 
 # Coders who split a recording stop and start at slightly different times.
 _MAX_HANDOVER_SECONDS = 1.0
@@ -37,12 +39,68 @@ def _extents(rows: Sequence[Row]) -> dict[tuple[str, str], Span]:
 
 def _is_repetition(first: Sequence[Row], second: Sequence[Row]) -> bool:
     """Return whether two annotations code the same behavior of the same subject over the same time."""
+    if any(row.saw_nothing for row in (*first, *second)):
+        return True
     others = _extents(second)
     for track, extent in _extents(first).items():
         other = others.get(track)
         if other and (extent == other or (extent.start < other.end and other.start < extent.end)):
             return True
     return False
+
+
+def _is_empty_annotation(rows: Sequence[Row]) -> bool:
+    """Return whether rows stand for a BORIS observation or an ELAN file in which nothing is marked."""
+    is_placeholder = all(row.span is None and (row.label == ANNOTATED or row.subset == UNLABELED) for row in rows)
+    return is_placeholder and all(row.is_foreign and row.annotation for row in rows)
+
+
+def _by_annotation(rows: Iterable[Row]) -> dict[tuple[str, str], list[Row]]:
+    annotations = defaultdict(list)
+    for row in rows:
+        annotations[row.rater, row.annotation].append(row)
+    return annotations
+
+
+def count_empty_annotations(rows_by_file: Mapping[str, Sequence[Row]], notes: LabelNotes) -> dict[str, list[Row]]:
+    """Decide what an empty annotation means if somebody else has coded the same video.
+
+    If its coder has coded other videos a second time, it means that this coder saw nothing. Leaving it out would hide
+    the worst disagreements. Otherwise, as for one of several files per behavior, it is left out.
+
+    Args:
+        rows_by_file: The rows of each video, before ``number_coders``.
+        notes: Receives a warning that lists the empty annotations.
+    """
+    annotations = {file: _by_annotation(rows) for file, rows in rows_by_file.items()}
+    second_coders = set()
+    for by_annotation in annotations.values():
+        for (first, first_rows), (second, second_rows) in combinations(by_annotation.items(), 2):
+            has_two_coders = first[0] != second[0] and all(
+                any(row.span for row in rows) for rows in (first_rows, second_rows)
+            )
+            if has_two_coders or (not first[0] and _is_repetition(first_rows, second_rows)):
+                second_coders |= {first[0], second[0]}
+
+    counted = {}
+    for file, by_annotation in annotations.items():
+        coders = {coder for (coder, _), rows in by_annotation.items() if any(row.span for row in rows)}
+        empty = {key: rows for key, rows in by_annotation.items() if coders and _is_empty_annotation(rows)}
+        counted[file] = [row for row in rows_by_file[file] if (row.rater, row.annotation) not in empty]
+        for (coder, name), rows in empty.items():
+            if coder in second_coders and (not coder or coder not in coders):
+                notes.warn(
+                    "Some annotations have no events, and count as a coder who saw nothing: {}. If one has not been "
+                    "coded yet, remove it.",
+                    f"{name} by {coder}" if coder else name,
+                )
+                watched = Span(0.0, math.inf)
+                counted[file] += [
+                    row._replace(label=ANNOTATED, span=watched, subset="", saw_nothing=True) for row in rows
+                ]
+            else:
+                notes.warn("Annotations without events are left out, because their video has another one: {}.", name)
+    return counted
 
 
 def number_coders(rows: Sequence[Row], notes: LabelNotes) -> list[Row]:
@@ -102,12 +160,20 @@ def rows_by_coder(rows: Sequence[Row]) -> dict[str, list[Row]]:
     return {coder: shared + coder_rows for coder, coder_rows in grouped.items()}
 
 
-def with_first_coder(recordings: Iterable[Recording], rows: Iterable[Row]) -> list[Recording]:
-    """Order each recording's coders as they first appear in the label files, and select the first for training."""
+def with_first_coder(labeled: Iterable[tuple[Recording, Sequence[Row]]], rows: Iterable[Row]) -> list[Recording]:
+    """Order each recording's coders as they first appear in the label files, and select the first for training.
+
+    Args:
+        labeled: Each recording with its own rows.
+        rows: All rows, in the order of the label files.
+    """
     order = dict.fromkeys(["", *(row.rater for row in rows)])
     selected = []
-    for recording in recordings:
-        codings = {name: recording.codings[name] for name in [*order, *recording.codings] if name in recording.codings}
+    for recording, own_rows in labeled:
+        names = [name for name in dict.fromkeys([*order, *recording.codings]) if name in recording.codings]
+        # An empty annotation may just not have been coded yet, so it does not overrule another coder's events.
+        uncertain = {row.rater for row in own_rows if row.saw_nothing}
+        codings = {name: recording.codings[name] for name in sorted(names, key=uncertain.__contains__)}
         selected.append(replace(recording, codings=codings).coded_by(next(iter(codings), "")))
     return selected
 

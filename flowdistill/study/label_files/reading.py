@@ -13,9 +13,15 @@ import numpy as np
 
 from flowdistill.frames.durations import END_TOLERANCE_SECONDS, probe_durations
 from flowdistill.labels.formats import read_rows
-from flowdistill.labels.paths import VideoIndex, find_file, number_twins
+from flowdistill.labels.paths import VideoIndex, find_file
 from flowdistill.runs.dataset import FitDataset
-from flowdistill.study.label_files.coders import number_coders, rows_by_coder, warn_of_divided_classes, with_first_coder
+from flowdistill.study.label_files.coders import (
+    count_empty_annotations,
+    number_coders,
+    rows_by_coder,
+    warn_of_divided_classes,
+    with_first_coder,
+)
 from flowdistill.study.label_files.pieces import join_rows
 from flowdistill.study.label_files.subjects import assign_subjects
 from flowdistill.study.sheet import NOT_IN_SHEET, Entry, entry_warnings, read_sheet, real_path, sheet_entries
@@ -537,11 +543,12 @@ def _read_study(dataset: FitDataset, index: VideoIndex, notes: LabelNotes) -> tu
 def _video_files(probes: Mapping[str, Probe], index: FileIndex) -> dict[str, VideoFile]:
     """Describe the usable files as the codings refer to them."""
     usable = {file: probe for file, probe in probes.items() if probe.usable}
-    contents = number_twins({file: probe.sampled_digest or probe.content_digest for file, probe in usable.items()})
     files = {}
     for file, probe in usable.items():
         seconds = round(probe.start_offset + (probe.seconds or 0.0), 6)
-        files[file] = VideoFile(printable(index.relative(file)), contents[file], seconds)
+        content = probe.sampled_digest or probe.content_digest
+        size = (probe.width or 0, probe.height or 0)
+        files[file] = VideoFile(printable(index.relative(file)), content, seconds, size)
     return files
 
 
@@ -574,7 +581,7 @@ def read_label_files(dataset: FitDataset, notes: LabelNotes | None = None) -> li
     rows = [row._replace(path=first_files.get(row.path.rstrip("/"), row.path)) for row in rows]
 
     problems: list[str] = []
-    rows_by_file = _rows_by_file(rows, index, notes, problems)
+    rows_by_file = count_empty_annotations(_rows_by_file(rows, index, notes, problems), notes)
     in_sheet = {real_path(file): file for entry in entries for file in entry.observation.files}
     unlisted_rows = {file: rows for file, rows in rows_by_file.items() if real_path(file) not in in_sheet}
     rows_by_file = {in_sheet.get(real_path(file), file): rows for file, rows in rows_by_file.items()}
@@ -597,7 +604,8 @@ def read_label_files(dataset: FitDataset, notes: LabelNotes | None = None) -> li
         except UserError as error:
             problems.append(str(error))
     _warn_of_tails(labeled, notes)
-    listed = with_first_coder(assign_subjects(labeled, notes), rows)
+    with_subjects = zip(assign_subjects(labeled, notes), (own_rows for _, own_rows in labeled), strict=True)
+    listed = with_first_coder(with_subjects, rows)
     warn_of_divided_classes(listed, notes)
     _warn_of_split_subjects(listed, notes)
     raise_bad_rows(problems or _check_unstated_units(rows_by_file, probes))

@@ -140,7 +140,8 @@ def _summary(video: ReviewVideo, recording: Recording, coder: str | None) -> dic
         done = _done_fraction(recording.coded_by(name))
         coders.append({"name": name, "done": done, "trains": name == recording.coder})
     return video.describe(
-        file_id=video.key.content,
+        file_id=f"{video.key.content}-{video.twin}",
+        box=video.box,
         subject=recording.observation.subject or recording.group,
         columns=list(recording.observation.columns.items()),
         duration=total_seconds([recording.span]),
@@ -227,7 +228,7 @@ class Recordings:
             # Coding such a recording would put a held-out subject into the training set.
             would_leak = original.subset == UNLABELED and (original.group or original.title) in held_out_groups
             if original.file in usable and not would_leak:
-                video = usable[original.file].of_recording(original)
+                video = usable[original.file].of_recording(original, self.codings.twins[original.videos[0].name])
                 self.videos[video.handle] = video
                 self._indices[video.handle] = index
 

@@ -15,14 +15,13 @@ import pandas as pd
 
 from flowdistill.fitting.evaluation import read_results
 from flowdistill.fitting.history import current_model
-from flowdistill.fitting.run_state import is_up_to_date, open_run
+from flowdistill.fitting.run_state import current_dataset, inputs_version, is_up_to_date, open_run
 from flowdistill.fitting.status import clear_fit_status, read_fit_status
-from flowdistill.labels.paths import VideoIndex
+from flowdistill.labels.paths import VideoIndex, label_folders
 from flowdistill.labels.scan import EXPORT_COLUMN
-from flowdistill.runs.layout import FUSION, RunLayout
+from flowdistill.runs.layout import RunLayout
 from flowdistill.runs.spec import run_layout
 from flowdistill.runs.trust import check_editable
-from flowdistill.study.cells import CellHistory
 from flowdistill.study.codings.base import MISSING_CLASS_WARNING, Codings
 from flowdistill.study.codings.edits import CONFLICT_ACTIONS, STUDY_ACTIONS, Edit, to_csv
 from flowdistill.study.codings.recordings import UNNAMED
@@ -33,7 +32,9 @@ from flowdistill.study.measures.results import StudyResults
 from flowdistill.study.review import blind
 from flowdistill.study.review.recordings_view import Recordings
 from flowdistill.study.review.videos import ReviewVideo
-from flowdistill.study.sheet import Sheet, complete_sheet, read_sheet, set_subject, write_sheet
+from flowdistill.study.row_versions import RowVersions
+from flowdistill.study.sheet import Sheet, complete_sheet, set_subject, write_sheet
+from flowdistill.study.thumbnails import ThumbnailStore
 from flowdistill.temporal.regions import (
     ALL_VIDEOS,
     Region,
@@ -54,7 +55,6 @@ from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.platforms import user_name
 from pipeline_lib.utils.process_tree import stop_process_tree
 from pipeline_lib.utils.storage import as_path
-from pipeline_lib.video.content import file_identity
 
 if TYPE_CHECKING:
     from flowdistill.study.review.clips_view import Clips
@@ -66,11 +66,6 @@ def check_name(name: str) -> None:
         raise UserError(f"Spreadsheets would run {name!r} as a formula. Choose a name with a different beginning.")
     if split_labels(name) != [name]:
         raise UserError(f"{name!r} would be read as a list. Write it without ; or | and without brackets around it.")
-
-
-def _file_version(path: Path) -> tuple[int, int]:
-    """Return when a file was last changed, in nanoseconds, and its size. Both are 0 if it does not exist."""
-    return file_identity(path)[::-1] if path.exists() else (0, 0)
 
 
 def _table(rows: Sequence[Mapping[str, Any]], other_columns: Sequence[str]) -> bytes:
@@ -91,6 +86,7 @@ class Session:
     Attributes:
         labels: The run's videos with their labels.
         store: The work that has been done on the page.
+        dataset: Where the labels and videos are.
     """
 
     labels: "Recordings | Clips"
@@ -122,12 +118,12 @@ class Session:
         return next((coder for coder in known if coder.casefold() == name.strip().casefold()), name.strip())
 
     def _load(self) -> None:
-        """Read the results of the last ``fit``, and add its model to the curve."""
+        """Read the current labels and the results of the last ``fit``, and add its model to the curve."""
         self.store.refresh()
         spec = open_run(self.run, self.extension)
-        dataset = spec.dataset
-        self._dataset = dataset
-        self._loaded_version = self._results_version()
+        dataset = current_dataset(spec, self.extension)
+        spec = spec.model_copy(update={"dataset": dataset})
+        version = inputs_version(self.run, dataset)
         weights = current_model(self.run)
         if spec.window:
             self.labels = Recordings(spec, weights, self.store)
@@ -137,20 +133,12 @@ class Session:
 
             self.labels = Clips(spec, weights, self.store)
 
+        self.dataset = dataset
+        self._loaded_version = version
         self._regions = self.run / dataset.regions if dataset.regions else None
         self._sheet = self.run / dataset.sheet if dataset.sheet else None
-        self._update_cell_history()
+        RowVersions(self.store.folder).update(dataset)
         self._update_curve(weights)
-
-    def _update_cell_history(self) -> None:
-        """Take note of the changes of the sheet and the regions, for a later ``merge``."""
-        if self._sheet is None:
-            return
-        # A run whose videos are missing can be opened even if these files are invalid.
-        with suppress(UserError):
-            history = CellHistory(self.store.folder)
-            history.update(read_sheet(self._sheet), self._read_regions())
-            history.save()
 
     def _update_curve(self, weights: Path | None) -> None:
         """Read the learning curve, and append the score of these weights if they are new."""
@@ -165,9 +153,6 @@ class Session:
             point = {"model": model, "metric": results.metric, "accuracy": results.score, "held_out": results.held_out}
             self._curve.append(point | self.labels.curve_point())
             write_json(curve_file, self._curve)
-
-    def _results_version(self) -> tuple[int, int]:
-        return max(_file_version(RunLayout(self.run).state()), _file_version(self.run / FUSION))
 
     @property
     def recordings(self) -> Recordings:
@@ -211,7 +196,8 @@ class Session:
                 "conflicts": [{"title": one.title, "difference": one.difference} for one in codings.conflicts()],
                 "has_report": (self.run / "report.html").is_file(),
                 "curve": self._curve,
-                "is_stale": bool(self.store.records or self._curve) and not is_up_to_date(self.run, self.extension),
+                "is_stale": bool(self.store.records or self._curve)
+                and not is_up_to_date(self.run, self.extension, self.dataset),
             }
         return self._blinding().state(state) if self.is_blind else state
 
@@ -309,7 +295,20 @@ class Session:
             apply(self._granted_checks(request for request in requests if request.get("action") == "checked"))
             for name in set(labels.codings.classes).difference(classes):
                 self._check_class_name(name)
+
+        # The step is already saved, so a failure here must not be reported as a failure to save.
+        with suppress(OSError):
+            for handle in {request.get("video", "") for request in requests} & labels.videos.keys():
+                self._remember_images(labels.videos[handle])
         return step.id
+
+    def _remember_images(self, video: ReviewVideo) -> None:
+        """Keep thumbnails of an edited video, unless ``fit`` already has, so that a copy of it can be recognized."""
+        thumbnails = ThumbnailStore(self.store.folder)
+        thumbnails.remember(video.key.content, video.file)
+        if video.trial:
+            for file, path in zip(video.trial.videos, video.trial.observation.files, strict=True):
+                thumbnails.remember(file.content, path)
 
     def resolve(self, keep: str, titles: Sequence[str]) -> int:
         """Resolve conflicts between the page and the label file, and return the step's id.
@@ -418,12 +417,12 @@ class Session:
 
     @property
     def _new_folder(self) -> str:
-        return self._dataset.videos[0] if self._dataset.is_relocated else ""
+        return self.dataset.videos[0] if self.dataset.is_relocated else ""
 
-    def _index(self) -> VideoIndex:
+    def video_index(self) -> VideoIndex:
         """Index the videos, in order to read the paths of the regions as ``fit`` does."""
-        folders = [folder for folder in self._dataset.videos if as_path(folder).is_dir()]
-        return VideoIndex(folders, self._dataset.is_relocated)
+        folders = [folder for folder in self.dataset.videos if as_path(folder).is_dir()]
+        return VideoIndex(folders, self.dataset.is_relocated, label_folders(self.dataset))
 
     def _read_regions(self) -> dict[str, list[Region]]:
         return read_regions(self._regions) if self._regions and self._regions.is_file() else {}
@@ -431,11 +430,11 @@ class Session:
     def regions(self, video: ReviewVideo) -> list[Region]:
         """Return all regions of a video's file."""
         regions = self._read_regions()
-        return regions_for(self._index().relocate_regions(regions) if any(regions) else regions, video.file)
+        return regions_for(self.video_index().relocate_regions(regions) if any(regions) else regions, video.file)
 
     def _portable_path(self, file: str) -> str:
         """Return a video's path relative to the video folder, so that it stays valid when the project is moved."""
-        roots = [root for root in self._dataset.videos if file.startswith(f"{root}/")]
+        roots = [root for root in self.dataset.videos if file.startswith(f"{root}/")]
         return file.removeprefix(f"{roots[0]}/") if roots else file
 
     def set_regions(self, video: ReviewVideo, boxes: Mapping[str, Sequence[float]], for_all: bool) -> None:
@@ -448,7 +447,7 @@ class Session:
         """
         if self._regions is None:
             raise UserError("Regions apply to recordings, but the videos of this run are clips.")
-        index = self._index()
+        index = self.video_index()
         regions = {}
         for path, saved in self._read_regions().items():
             (current_path,) = index.relocate_regions({path: saved})
@@ -460,14 +459,20 @@ class Session:
 
     def results(self) -> StudyResults | pd.DataFrame:
         """Return the results of a study of recordings, or a table with one row per clip."""
+        self.refresh()
         self.check_conflicts()
         results = self.labels.results()
-        if isinstance(results, StudyResults) and results.is_outdated and is_up_to_date(self.run, self.extension):
+        if (
+            isinstance(results, StudyResults)
+            and results.is_outdated
+            and is_up_to_date(self.run, self.extension, self.dataset)
+        ):
             return replace(results, is_outdated=False)
         return results
 
     def merged_labels(self) -> bytes:
         """Return the user's labels with the edits applied, as a CSV that ``fit`` reads."""
+        self.refresh()
         self.check_conflicts()
         rows = [row | {EXPORT_COLUMN: self.run.name} for row in self.labels.rows()]
         names = [column for column in ("subject", "coder") if any(row.get(column) for row in rows)]
@@ -506,10 +511,10 @@ class Session:
         return self.training()
 
     def refresh(self) -> None:
-        """Load the results of a finished ``fit``, whether it was started by the page or on the command line."""
+        """Load the run again if a ``fit`` has finished, or if another program has changed its labels or videos."""
         with self._lock:
             is_running = self._fit is not None and self._fit.poll() is None
-            if not is_running and self._results_version() != self._loaded_version:
+            if not is_running and inputs_version(self.run, self.dataset) != self._loaded_version:
                 self._load()
 
     def training(self) -> dict[str, Any]:

@@ -68,6 +68,8 @@ class ReviewVideo(NamedTuple):
         key: The content, times and region by which its labels are stored.
         decoding: The options with which the pipeline decodes the file.
         trial: The recording, if it is only a part of the file or continues in further files.
+        twin: Which of several identical files a recording begins with.
+        box: The box of a recording's region.
     """
 
     id: str
@@ -76,19 +78,24 @@ class ReviewVideo(NamedTuple):
     key: VideoKey
     decoding: DecodingOptions
     trial: Recording | None = None
+    twin: int = 1
+    box: tuple[int, int, int, int] | None = None
 
     @property
     def handle(self) -> str:
         """The identifier in URLs. It is a content digest, so an outdated tab cannot edit the wrong video."""
-        trial = [[file.content for file in self.trial.videos], self.trial.start] if self.trial else []
-        return digest([self.key, *trial] if trial else self.key)[:16]
+        details: list[object] = [self.twin, self.box] if self.twin > 1 or self.box else []
+        if self.trial:
+            details += [[file.content for file in self.trial.videos], self.trial.start]
+        return digest([self.key, *details] if details else self.key)[:16]
 
-    def of_recording(self, recording: Recording) -> "ReviewVideo":
+    def of_recording(self, recording: Recording, twin: int) -> "ReviewVideo":
         """Return a copy for a recording that begins with this file. Times are relative to the file, not the trial."""
         decoding = replace(self.decoding, start=None, end=None, max_frames=None)
         key = VideoKey(recording.videos[0].content, region=recording.observation.region_name)
         trial = None if recording.observation.is_whole_file else recording
-        return self._replace(name=recording.title, key=key, decoding=decoding, trial=trial)
+        box = recording.region.box if recording.region else None
+        return self._replace(name=recording.title, key=key, decoding=decoding, trial=trial, twin=twin, box=box)
 
     def pieces(self, offset: float, seconds: float) -> list[Piece]:
         """Return the files that play during the ``seconds`` after ``offset``."""

@@ -56,11 +56,26 @@ function pixelAt(event) {
   return [x, y];
 }
 
+/** Labels apply to a region if its IoU with the coded box is at least this, as in `temporal/regions.py`. */
+const MIN_OVERLAP = 0.6;
+
+/** Returns the intersection over union of two boxes, each given as left, top, width and height. */
+function overlap(first, second) {
+  const [width, height] = [0, 1].map((axis) =>
+    Math.min(first[axis] + first[axis + 2], second[axis] + second[axis + 2]) - Math.max(first[axis], second[axis])
+  );
+  const intersection = Math.max(width, 0) * Math.max(height, 0);
+  return intersection / (first[2] * first[3] + second[2] * second[3] - intersection);
+}
+
 async function saveRegions(forAll) {
   const affected = state.recordings.filter((entry) =>
     entry.done > 0 && (forAll || entry.file_id === recording.file_id)
   );
-  const orphans = affected.filter((entry) => (entry.region ? !boxes.has(entry.region) : boxes.size > 0));
+  const drawn = [...boxes.values()];
+  const orphans = affected.filter(({ box }) =>
+    box ? drawn.every((other) => overlap(box, other) < MIN_OVERLAP) : drawn.length > 0
+  );
   const names = orphans.map((entry) => entry.name).join(", ");
   const text = `The bouts in ${names} belong to none of these regions. They are kept, but no longer apply.`;
   if (names && !(await ask({ title: "Replace the regions?", text, choices: ["Replace"] }))) {

@@ -21,6 +21,7 @@ export interface RecordingSummary {
   columns: [string, string][];
   region: string;
   file_id: string;
+  box: number[] | null;
   duration: number;
   done: number;
   num_events: number;

@@ -1030,13 +1030,14 @@ def test_skipped_and_unreadable_boris_observations_are_reported(tmp_path: Path) 
     path = project(tmp_path, observation(["a"], 2, 4, type="LIVE"), observation(["a"]), plain)
     notes = LabelNotes()
     rows = read_rows(path, {"region": "Subject", "label": "modifiers"}, notes)
-    assert [(row.label, *row.span, row.subject) for row in rows] == [
-        ("annotated", 0, np.inf, ""),
-        ("peck", 3, 3, "ant"),
+    assert [(row.label, row.span, row.subject) for row in rows] == [
+        ("", None, ""),
+        ("annotated", (0, np.inf), ""),
+        ("peck", (3, 3), "ant"),
     ]
-    assert warned_about(notes) == ["typo", "0", "1"]
+    assert warned_about(notes) == ["typo", "0"]
 
-    assert read_rows(path, {"label": "subject+behavior+modifier"}, notes)[1].label == "ant_peck"
+    assert read_rows(path, {"label": "subject+behavior+modifier"}, notes)[2].label == "ant_peck"
     with pytest.raises(UserError, match="--columns"):
         read_rows(path, {"label": "comment"}, notes)
     with pytest.raises(UserError, match="offset"):
