@@ -40,6 +40,7 @@ class FitEvaluation:
         threshold_weights: How much each class relies on a threshold on changed pixels, from 0 to 1.
         rejected: The reason why a video could not be decoded, by its id.
         missing: The start and end in seconds of each span without frames, by the recording's id.
+        unfamiliar: The same for the held-out spans that are unlike the training data.
     """
 
     metric: Literal["top1", "map", "f1_50"]
@@ -63,6 +64,7 @@ class FitEvaluation:
     threshold_weights: Mapping[str, float] = field(default_factory=dict)
     rejected: Mapping[str, str] = field(default_factory=dict)
     missing: Mapping[str, Sequence[tuple[float, float]]] = field(default_factory=dict)
+    unfamiliar: Mapping[str, Sequence[tuple[float, float]]] = field(default_factory=dict)
 
     @property
     def finds_events(self) -> bool:

@@ -16,12 +16,13 @@ from flowdistill.fitting.evaluation import FitEvaluation, read_results
 from flowdistill.runs.layout import FUSION_PREDICTIONS, FUSION_REPORT
 from flowdistill.runs.options import path_resolver
 from flowdistill.temporal.agreement_scores import VERDICTS, Agreement, list_measures
+from flowdistill.temporal.events import list_spans
 from pipeline_lib.artifacts.atomic import atomic_path, write_bytes
 from pipeline_lib.artifacts.tables import read_table
 from pipeline_lib.manifest.summarize import findings_html, read_findings
 from pipeline_lib.metrics.intervals import Interval
 from pipeline_lib.report.parts import SummaryTile, split_tile, verdict_tile
-from pipeline_lib.utils.errors import counted
+from pipeline_lib.utils.errors import counted, first_few
 from pipeline_lib.utils.platforms import relative_path
 from pipeline_lib.utils.storage import is_remote
 from pipeline_lib.utils.text import data_url, load_template, text_table
@@ -208,6 +209,12 @@ def sentences(results: FitEvaluation) -> dict[str, str]:
         example = f"{id} from {start:.1f} to {end:.1f} s"
         recordings = counted(len(results.missing), "recording")
         text["evaluation"] += f" Gaps without frames were excluded from {recordings}, such as {example}."
+    if results.unfamiliar:
+        places = [f"{id} ({list_spans(spans)})" for id, spans in results.unfamiliar.items()]
+        text["evaluation"] += (
+            f" The video is unlike the training data in {counted(len(places), 'recording')}: {first_few(places, 3)}. "
+            "This unfamiliar time counts as unobserved unless you code it by hand."
+        )
 
     if results.held_out == "test":
         training = f"It was trained on all labels outside the test set ({trained})."

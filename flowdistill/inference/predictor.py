@@ -30,6 +30,7 @@ from flowdistill.inference.video import (
     video_name,
     watch,
 )
+from flowdistill.temporal.events import list_spans, total_seconds
 from flowdistill.temporal.observation import Observation, group_by_trial
 from flowdistill.temporal.regions import Region, make_region
 from flowdistill.temporal.timeline import Timeline
@@ -179,11 +180,12 @@ class Predictor:
         for timeline in timelines:
             if timeline.missing:
                 logger.warning(f"{timeline.name}: {describe_missing(timeline.missing)}")
-            if timeline.unfamiliar.any():
-                duration = (
-                    f"{timeline.unfamiliar.sum() / timeline.fps:.0f} of {timeline.seconds - timeline.start:.0f} s"
+            if spans := timeline.unfamiliar_spans:
+                duration = f"{total_seconds(spans):.0f} of {timeline.seconds - timeline.start:.0f} s"
+                logger.warning(
+                    f"{timeline.name}: {duration} are unlike the training videos ({list_spans(spans)}), and are marked "
+                    "as unfamiliar. Predictions there are unreliable."
                 )
-                logger.warning(f"{timeline.name}: {duration} are unlike the training videos, and marked unfamiliar.")
         return timelines
 
     def stream(

@@ -17,6 +17,7 @@ import numpy as np
 from flowdistill.temporal.observation import Observation
 from flowdistill.temporal.regions import Region
 from pipeline_lib.datasets.reserved_labels import ACCEPTED, ANNOTATED, ASSISTED, BACKGROUND, CHECKED, MARKERS, UNSCORED
+from pipeline_lib.utils.errors import first_few
 
 # Overlaps up to this length are attributed to imprecise annotation.
 _OVERLAP_SECONDS = 0.1
@@ -275,6 +276,11 @@ def merge_spans(spans: Iterable[Span], join_adjacent: bool = True) -> list[Span]
 def total_seconds(spans: Iterable[Span]) -> float:
     """Return the length of the union of ``spans``."""
     return sum(end - start for start, end in merge_spans(spans))
+
+
+def list_spans(spans: Sequence[tuple[float, float]]) -> str:
+    """List the first three spans for a message, as in ``2.0 to 3.5 s, 7.0 to 9.0 s``."""
+    return first_few([f"{start:.1f} to {end:.1f} s" for start, end in spans], 3, ", ")
 
 
 def is_within(spans: Sequence[Span], times: np.ndarray) -> np.ndarray:

@@ -214,6 +214,7 @@ def fit_timelines(spec: FitSpec, extension: Extension) -> Fitted:
         backbone=spec.backbone,
         rejected=store.rejected,
         missing={id: timing.missing for id, timing in steps.timings.items() if timing.missing},
+        unfamiliar={id: timeline.unfamiliar_spans for id, timeline in timelines.items() if timeline.unfamiliar.any()},
         weights=view_weights(decoder.fusion, store.specs),
         learns_order=decoder.learns_order,
         threshold_weights=dict(zip(steps.classes[1:], decoder.threshold_weights.tolist(), strict=True)),

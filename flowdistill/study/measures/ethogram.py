@@ -149,7 +149,7 @@ class Ethogram:
         tracks: The track of each class.
         group: The cross-validation group, if there is one.
         missing: The time in which the camera delivered no new image.
-        unfamiliar: The time in which the video is unlike the model's training data.
+        unfamiliar: The time in which the video is unlike the model's training data. Only a person can score it.
         faint_events: The events of a prediction that are too unlikely to be counted, but are worth checking.
     """
 
@@ -176,6 +176,14 @@ class Ethogram:
         """The bouts of a prediction, and its faint events."""
         return [*self.events, *self.faint_events]
 
+    @property
+    def unscored_unfamiliar(self) -> list[Span]:
+        """The unfamiliar time in which some class is unknown, because nobody has coded it by hand."""
+        if not self.unfamiliar:
+            return []
+        unknown = [span for track in self.tracks.values() for span in track.unknown(self.span)]
+        return intersect_spans(self.unfamiliar, unknown)
+
     @classmethod
     def from_recording(cls, recording: Recording, classes: Iterable[str]) -> Self:
         """Build the ethogram of a recording's hand-coded, accepted and checked labels."""
@@ -194,7 +202,7 @@ class Ethogram:
 
     @classmethod
     def from_timeline(cls, timeline: Timeline, observation: Observation | None = None) -> Self:
-        """Build the ethogram of a prediction. Every class is unknown while frames are missing.
+        """Build the ethogram of a prediction. Every class is unknown in missing and in unfamiliar time.
 
         Args:
             timeline: The prediction.
@@ -216,14 +224,19 @@ class Ethogram:
             # The sound of this file starts before its first frame.
             missing.insert(0, Span(span.start, round(timeline.start, 3)))
 
-        observed = subtract_spans([span], missing)
+        unfamiliar = intersect_spans(timeline.unfamiliar_spans, [span])
+        familiar = subtract_spans([span], unfamiliar)
+        observed = subtract_spans(familiar, missing)
         events = timeline.events
         tracks = {}
         for label in timeline.event_classes:
-            tracks[label] = Track(predicted_bouts=_bouts_of(events, label), predicted=observed).within([span])
-        faint_events = [event for event in _faint_events(timeline, events) if span.start <= event.start < span.end]
-        faint_events = [event._replace(end=min(event.end, span.end)) for event in faint_events]
-        return cls(observation, span, tracks, "", missing, timeline.unfamiliar_spans, faint_events)
+            tracks[label] = Track(predicted_bouts=_bouts_of(events, label), predicted=observed).within(familiar)
+
+        faint_events = []
+        for event in _faint_events(timeline, events):
+            parts = _clip_bouts([Span(event.start, event.end)], familiar)
+            faint_events += [event._replace(start=start, end=end) for start, end in parts]
+        return cls(observation, span, tracks, "", missing, unfamiliar, faint_events)
 
     def rename_predictions(self, names: Mapping[str, str]) -> Self:
         """Map the classes of a prediction to their current names. Classes that are not in ``names`` are dropped."""
@@ -248,16 +261,20 @@ class Ethogram:
     def fill_in(self, prediction: "Ethogram", suggestions: Sequence[Event]) -> Self:
         """Complete coded labels with a prediction, which only applies to the time that nobody has coded or checked.
 
+        Unfamiliar time never counts as checked, because the absence of a suggestion means nothing there.
+
         Args:
             prediction: The model's ethogram of the same observation.
             suggestions: The predicted events that nobody has accepted, corrected or rejected.
         """
         tracks = {}
         for label, track in self.without_time(prediction.missing).tracks.items():
+            unseen = subtract_spans(prediction.unfamiliar, track.coded_bouts)
+            checked = subtract_spans(track.checked, unseen)
             predicted = subtract_spans(prediction.tracks.get(label, Track()).known, track.known)
             predicted = intersect_spans(predicted, [self.span])
             predicted_bouts = _clip_bouts(_bouts_of(suggestions, label), predicted)
-            tracks[label] = replace(track, predicted_bouts=predicted_bouts, predicted=predicted)
+            tracks[label] = replace(track, predicted_bouts=predicted_bouts, checked=checked, predicted=predicted)
         return replace(self, tracks=tracks, missing=prediction.missing, unfamiliar=prediction.unfamiliar)
 
 

@@ -26,8 +26,6 @@ from flowdistill.study.measures.bouts import MEASURES, MODEL_SOURCES
 from flowdistill.temporal.agreement_scores import VERDICTS, Agreement, ErrorModel, Measure
 
 COVERAGE = 0.9
-MAX_UNFAMILIAR_FRACTION = 0.5
-"""The held-out error does not apply to a row in which more of the video than this is unlike the training data."""
 PRIOR_MISSES = 0.5
 """The Jeffreys prior of a Poisson rate is a gamma distribution with this shape."""
 
@@ -227,9 +225,8 @@ def _error_columns(
     is_latency = measure == "latency"
     values = rows[column]
     is_complete = ~rows["latency_interrupted" if is_latency else "is_interrupted"] & ~np.isnan(values)
-    applies = rows["unfamiliar_seconds"] <= MAX_UNFAMILIAR_FRACTION * rows["recorded_seconds"]
     # The held-out latencies were measured from the start of the trial, not from the start of a bin.
-    applies = applies & (not (is_latency and is_binned))
+    applies = not (is_latency and is_binned)
 
     has_accepted = rows["has_accepted"]
     sources = np.where(has_accepted, "accepted", "hand").astype(object)
@@ -240,7 +237,7 @@ def _error_columns(
         agreement = agreements[source]
         is_used = rows[f"{source}_latencies" if is_latency else f"has_{source}"] > 0
         sources[is_used] = source
-        rank = np.where(applies, VERDICTS.index(agreement.verdict), VERDICTS.index("not validated"))
+        rank = VERDICTS.index(agreement.verdict if applies else "not validated")
         ranks = np.where(is_used, np.maximum(ranks, rank), ranks)
 
         limits = _limits(rows, source, agreement)

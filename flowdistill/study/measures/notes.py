@@ -7,8 +7,9 @@ import pandas as pd
 
 from flowdistill.study.formulas import is_formula
 from flowdistill.study.measures.bouts import MAX_UNKNOWN_SECONDS
-from flowdistill.study.measures.intervals import MAX_UNFAMILIAR_FRACTION
+from flowdistill.study.measures.ethogram import Ethogram
 from flowdistill.temporal.agreement_scores import Agreement, list_measures
+from flowdistill.temporal.events import list_spans, total_seconds
 from pipeline_lib.utils.errors import counted, first_few, listing
 
 OUTDATED_WARNING = (
@@ -24,6 +25,7 @@ MIN_COMPARED_BOUTS = 5
 """With fewer coded or predicted bouts than this, a single mistake would trigger the warning about unequal errors."""
 MAX_BIAS_DIFFERENCE = 0.2
 """A warning is issued if the model's bias differs between groups by more than this fraction of the hand-coded mean."""
+_INCOMPLETE = "Counts and durations cover only the observed time, and latencies are censored where it ends."
 _SOURCE_NAMES = {"predicted": "Predicted values", "checked": "Checked values"}
 _PROBLEMS = {
     "poor": "agree poorly with hand coding",
@@ -80,32 +82,40 @@ def verdict_warnings(table: pd.DataFrame, source: str, agreements: Sequence[Agre
     return messages
 
 
-def coverage_warnings(table: pd.DataFrame) -> list[str]:
-    """Warn about unfamiliar video and unobserved time, given a table with one row per observation and class."""
-    messages = []
-    is_unfamiliar = table["unfamiliar_seconds"] > MAX_UNFAMILIAR_FRACTION * table["recorded_seconds"]
-    unfamiliar = table[is_unfamiliar & (table["predicted_fraction"] + table["checked_fraction"] > 0)]
-    if len(unfamiliar):
-        messages.append(
-            f"The video is unlike the training data in {_count_recordings(unfamiliar)}, so the held-out error does "
-            "not apply there. Hand-code some of that video, then retrain."
-        )
+def unfamiliar_warnings(ethograms: Iterable[Ethogram]) -> list[str]:
+    """Name the time that is unobserved because it is unlike the model's training data."""
+    places = []
+    for ethogram in ethograms:
+        spans = ethogram.unscored_unfamiliar
+        if total_seconds(spans) > MAX_UNKNOWN_SECONDS:
+            places.append(f"{ethogram.observation.title} ({list_spans(spans)})")
+    if not places:
+        return []
+    return [
+        f"The model cannot score unfamiliar video in {counted(len(places), 'recording')}: {first_few(places, 3)}. The "
+        f"subject may be out of sight, or the light or the arena may have changed. {_INCOMPLETE} Code this time by "
+        "hand, or exclude it with the sheet's `start` and `end`."
+    ]
 
+
+def coverage_warnings(table: pd.DataFrame) -> list[str]:
+    """Warn about missing and unscored time, given a table with one row per observation and class."""
+    messages = []
     incomplete = table[table["duration_verdict"] == "incomplete"]
-    unscored_seconds = incomplete["recorded_seconds"] - incomplete["observed_seconds"] - incomplete["missing_seconds"]
-    is_unscored = (unscored_seconds > MAX_UNKNOWN_SECONDS) | (incomplete["missing_seconds"] == 0)
-    missing = incomplete[~is_unscored | (incomplete["missing_seconds"] > MAX_UNKNOWN_SECONDS)]
-    consequence = "Counts and durations cover only the observed time, and latencies are censored where it ends."
+    explained_seconds = incomplete["missing_seconds"] + incomplete["unfamiliar_seconds"]
+    unscored_seconds = incomplete["recorded_seconds"] - incomplete["observed_seconds"] - explained_seconds
+    is_unscored = (unscored_seconds > MAX_UNKNOWN_SECONDS) | (explained_seconds == 0)
+    missing = incomplete[incomplete["missing_seconds"] > MAX_UNKNOWN_SECONDS * is_unscored]
     if len(missing):
         messages.append(
             f"Up to {missing['missing_seconds'].max():.1f} s of video are missing in {_count_recordings(missing)}. "
-            f"{consequence} Compare rates, or exclude the gap with the sheet's `start` and `end`."
+            f"{_INCOMPLETE} Compare rates, or exclude the gap with the sheet's `start` and `end`."
         )
     if is_unscored.any():
         unscored = incomplete[is_unscored]
         messages.append(
             f"Some time is neither coded nor predicted for {listing(unscored['label'].unique())} in "
-            f"{_count_recordings(unscored)}. {consequence} Finish coding, or retrain."
+            f"{_count_recordings(unscored)}. {_INCOMPLETE} Finish coding, or retrain."
         )
     return messages
 

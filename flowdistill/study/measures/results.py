@@ -307,6 +307,7 @@ class StudyResults:
             )
         for source in MODEL_SOURCES:
             messages += notes.verdict_warnings(table, source, self.agreements(source))
+        messages += notes.unfamiliar_warnings(self.ethograms)
         messages += notes.coverage_warnings(table)
 
         model = self._comparison("predicted")

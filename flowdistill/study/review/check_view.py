@@ -1,4 +1,4 @@
-"""Serve the model's open suggestions to the Check view, without anything that identifies a recording."""
+"""Serve the model's open suggestions and unfamiliar spans to the Check view, without identifying any recording."""
 
 from typing import Any
 
@@ -26,12 +26,21 @@ def _describe(session: Session, video: ReviewVideo) -> dict[str, Any]:
         suggestion = {"label": label, "start": start, "end": end, "limits": limits._asdict(), "order": order}
         suggestions.append(suggestion | {"video": video.handle})
 
+    unfamiliar = []
+    for span in session.recordings.open_unfamiliar(video):
+        order = digest([video.handle, span.start])
+        unfamiliar.append(
+            {"label": "", **span._asdict(), "limits": span._asdict(), "order": order, "video": video.handle}
+        )
+
     return session.recordings.playback(video) | {
         "video": video.handle,
         "revision": session.revision(video),
         "box": recording.region.box if recording.region else None,
         "unscored_seconds": total_seconds(span for spans in unscored.values() for span in spans),
+        "is_checked": not session.recordings.needs_checking(video),
         "suggestions": suggestions,
+        "unfamiliar": unfamiliar,
     }
 
 
@@ -43,7 +52,8 @@ def add_checking_routes(api: Blueprint, session: Session) -> None:
         labels = session.recordings
         handle = request.args.get("video")
         videos = [labels.videos.get(handle) or abort(404)] if handle else labels.videos.values()
-        recordings = [_describe(session, video) for video in videos if labels.needs_checking(video)]
+        videos = [video for video in videos if labels.needs_checking(video) or labels.open_unfamiliar(video)]
+        recordings = [_describe(session, video) for video in videos]
         response = {"recordings": sorted(recordings, key=lambda one: one["video"]), "context_seconds": CONTEXT_SECONDS}
         if handle:
             return response

@@ -294,12 +294,27 @@ class Recordings:
             return []
         return suggest(self.edited(video), prediction.events_to_check, self._dismissed(index), MIN_CONTINUATION_SECONDS)
 
+    def familiar_time(self, video: ReviewVideo) -> list[Span]:
+        """Return the time of a trial that can be checked, because the model's suggestions are meaningful there."""
+        prediction = self._ethograms[self.target(video)]
+        return subtract_spans([self.edited(video).span], prediction.unfamiliar if prediction else ())
+
+    def open_unfamiliar(self, video: ReviewVideo) -> list[Span]:
+        """Return the unfamiliar spans that nobody has coded by hand. The Check view plays them in full."""
+        recording = self.edited(video)
+        unfamiliar = subtract_spans([recording.span], self.familiar_time(video))
+        spans = []
+        for label in self.suggested_classes(video):
+            spans += subtract_spans(unfamiliar, scored_spans(recording, label))
+        return [span for span in merge_spans(spans) if span.end - span.start > MAX_UNKNOWN_SECONDS]
+
     def needs_checking(self, video: ReviewVideo) -> bool:
         """Return whether a recording has open suggestions, or predicted time that is neither coded nor checked."""
         recording = self.edited(video)
+        familiar = self.familiar_time(video)
         for label in self.suggested_classes(video):
             decided = [*scored_spans(recording, label), *recording.checked.get(label, [])]
-            if total_seconds(subtract_spans([recording.span], decided)) > MAX_UNKNOWN_SECONDS:
+            if total_seconds(subtract_spans(familiar, decided)) > MAX_UNKNOWN_SECONDS:
                 return True
         return bool(recording.checked and self.open_suggestions(video))
 

@@ -266,8 +266,8 @@ class Session:
                 raise UserError("This edit does not belong to any video of the run. Reload the page.")
             labels = self.recordings.suggested_classes(video)
             if labels and not self.recordings.open_suggestions(video):
-                span = self.recordings.edited(video).span
-                yield {"action": "checked", "video": video.handle, "label": "|".join(labels), **span._asdict()}
+                for span in self.recordings.familiar_time(video):
+                    yield {"action": "checked", "video": video.handle, "label": "|".join(labels), **span._asdict()}
 
     def save(self, requests: Sequence[Mapping[str, Any]]) -> int:
         """Validate and save the edits of one step, and return the step's id once it is on disk.

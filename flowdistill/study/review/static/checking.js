@@ -1,5 +1,6 @@
 // The Check view of recordings: play each of the model's suggestions, and accept, correct or reject it with one key.
 // The suggestions of the whole study come in a shuffled order, and nothing on the page says whose they are.
+// They are followed by the unfamiliar spans, which the model cannot score. These stay unobserved unless they are coded.
 
 import {
   byId,
@@ -19,6 +20,7 @@ import {
 } from "./common.js";
 import { save } from "./edits.js";
 import { frameClock, openRecording } from "./player.js";
+import { chooseRecording } from "./recordings.js";
 
 /** @typedef {import("./types.d.ts").Item} Item */
 /** @typedef {import("./types.d.ts").Suggestion} Suggestion */
@@ -52,17 +54,29 @@ let isLooping = false;
 let shownAt = 0;
 // The time that each decision took, relative to its estimate.
 const paces = [];
+// The unfamiliar spans that were left unobserved. That changes no label, so they return when the page is reloaded.
+const skipped = new Set();
 
 const clamp = (value, low, high) => Math.max(low, Math.min(value, high));
 const rounded = (seconds) => Math.round(1000 * seconds) / 1000;
 const recordingOf = (suggestion) => recordings.get(suggestion.video);
 const frames = () => frameClock(recordingOf(current));
 const offsetOf = (time) => `${(100 * (time - view.start)) / (view.end - view.start)}%`;
+const isUnfamiliar = (item) => item.label === "";
 
-/** Return the open suggestions of all recordings. The server's order is random, but the same in every session. */
-function queue() {
-  const suggestions = [...recordings.values()].flatMap((recording) => recording.suggestions);
-  return suggestions.sort((one, other) => (one.order < other.order ? -1 : 1));
+/** Return the open suggestions or unfamiliar spans. The server's order is random, but the same in every session. */
+function openItems(kind) {
+  const items = [...recordings.values()].flatMap((recording) => recording[kind]);
+  return items.filter(({ order }) => !skipped.has(order)).sort((one, other) => (one.order < other.order ? -1 : 1));
+}
+
+const queue = () => [...openItems("suggestions"), ...openItems("unfamiliar")];
+const uncheckedVideos = () => [...recordings.values()].filter((one) => !one.is_checked).map((one) => one.video);
+
+function describeQueue() {
+  const suggestions = counted(openItems("suggestions").length, "suggestion");
+  const numSpans = openItems("unfamiliar").length;
+  return numSpans ? `${suggestions} and ${counted(numSpans, "unfamiliar span")}` : suggestions;
 }
 
 /** Return an interval with its context, within the trial. */
@@ -130,12 +144,12 @@ function draw() {
     handle.dataset.edge = edge;
     return handle;
   });
-  byId("check-lane").replaceChildren(
-    bar("annotated", current.limits),
+  const bouts = isUnfamiliar(current) ? [] : [
     colored(bar("event suggestion", current), current.label),
     ...earlierBouts.map((bout) => colored(bar("event accepted", bout), bout.label)),
     colored(bar("event", draft, ...handles), current.label),
-  );
+  ];
+  byId("check-lane").replaceChildren(bar("annotated", current.limits), ...bouts);
   byId("check-length").textContent = draft.start < draft.end ? `${(draft.end - draft.start).toFixed(2)} s` : "point";
   drawPlayhead();
 }
@@ -145,13 +159,22 @@ function drawPlayhead() {
   // The label lights up during the bout, so that the user can judge its ends without looking away from the video.
   const slack = draft.start < draft.end ? 0 : 0.1;
   const isInside = draft.start - slack <= player.currentTime && player.currentTime < draft.end + slack;
-  byId("check-label").classList.toggle("predicted", !isInside);
+  byId("check-label").classList.toggle("predicted", !isInside || isUnfamiliar(current));
 }
 
 function drawProgress() {
-  const suggestions = queue();
-  const left = `${counted(suggestions.length, "suggestion")} left, about ${duration(secondsLeft(suggestions))}`;
+  const left = `${describeQueue()} left, about ${duration(secondsLeft(queue()))}`;
   byId("check-progress").textContent = speed === 1 ? left : `${left} at ${speed}×`;
+}
+
+function drawChoices() {
+  const isSpan = isUnfamiliar(current);
+  colored(byId("check-label"), current.label).textContent = isSpan ? "unfamiliar video" : current.label;
+  byId("check-hint").textContent = isSpan
+    ? "The model cannot score this span. Code it if you can see the subject."
+    : "The key of another class relabels the bout.";
+  byId("check-reject").firstChild.textContent = isSpan ? "Leave unobserved " : "Reject ";
+  byId("check-accept").firstChild.textContent = isSpan ? "Code by hand " : "Accept ";
 }
 
 function followPlayhead() {
@@ -204,6 +227,7 @@ async function showNext(order = "") {
   }
 
   const wasShowing = current !== null;
+  const changesKeys = !wasShowing || isUnfamiliar(current) !== isUnfamiliar(next);
   player = players.find((video) => contents.get(video).order === next.order) ?? players.find((one) => one !== player);
   await prepare(player, next);
   current = next;
@@ -214,13 +238,15 @@ async function showNext(order = "") {
 
   showSection("checking");
   players.forEach((video) => video.classList.toggle("waiting", video !== player));
-  colored(byId("check-label"), next.label).textContent = next.label;
+  drawChoices();
   drawRegion(recordingOf(next));
   draw();
   drawProgress();
   play();
   if (!wasShowing) {
     animate();
+  }
+  if (changesKeys) {
     document.dispatchEvent(new Event("viewchange"));
   }
   dropWaitingCommands();
@@ -258,8 +284,8 @@ async function decide(bouts, description) {
   const isUnchanged = bouts.length === 1 && ["label", "start", "end"].every((key) => bouts[0][key] === suggestion[key]);
   const edits = [...(isUnchanged ? [] : [editOf("reject", suggestion)]), ...bouts.map((bout) => editOf("add", bout))];
   // Recordings in which the model found nothing count as checked once the whole study has been.
-  const isLast = queue().length === 1;
-  edits.push(...(isLast ? [...recordings.keys()] : [video]).map(finishEdit));
+  const isLast = openItems("suggestions").length === 1;
+  edits.push(...(isLast ? uncheckedVideos() : [video]).map(finishEdit));
 
   const reload = async (order) => {
     await load(isLast ? "" : video);
@@ -285,6 +311,17 @@ function accept(label = current.label) {
 
 const reject = () =>
   decide(earlierBouts, earlierBouts.length ? `${current.label} accepted` : `${current.label} rejected`);
+
+/** Open the current unfamiliar span in the Recordings view. */
+function codeByHand() {
+  chooseRecording(current.video, current);
+  location.hash = "#recordings";
+}
+
+function leaveUnobserved() {
+  skipped.add(current.order);
+  return showNext();
+}
 
 /** Keep the bout up to its adjusted end, and go on with the rest of the suggestion. */
 function split() {
@@ -348,13 +385,12 @@ function showForecast({ recalls, obstacle }) {
   const suggestions = queue();
   const watched = sum(suggestions.map(clipSeconds));
   const unscored = sum([...recordings.values()].map((recording) => recording.unscored_seconds));
-  const count = counted(suggestions.length, "suggestion");
-  byId("forecast-title").textContent = `${count}, about ${duration(secondsLeft(suggestions))}`;
+  byId("forecast-title").textContent = `${describeQueue()}, about ${duration(secondsLeft(suggestions))}`;
   const pace = paces.length < MIN_TIMED_DECISIONS ? `allows ${DECISION_SECONDS} s for each decision` : "uses your pace";
   byId("forecast-time").textContent = suggestions.length
     ? `You will watch ${duration(watched)} of the ${duration(unscored)} that nobody has coded ` +
       `(${percent(watched / unscored)}). The estimate ${pace}. You can stop at any time, and resume later.`
-    : `The model suggests nothing more in ${counted(recordings.size, "recording")}. You can mark them as checked.`;
+    : `The model suggests nothing more in ${counted(uncheckedVideos().length, "recording")}. You can mark them as checked.`;
 
   const found = sum(recalls.map((recall) => recall.num_found));
   const total = sum(recalls.map((recall) => recall.num_bouts));
@@ -377,17 +413,11 @@ function showForecast({ recalls, obstacle }) {
 }
 
 async function start() {
-  if (queue().length > 0) {
-    return showNext();
+  if (openItems("suggestions").length === 0 && uncheckedVideos().length > 0) {
+    await save(uncheckedVideos().map(finishEdit), "marked as checked", () => location.hash === "#suggestions" && open());
+    await load();
   }
-  if (recordings.size > 0) {
-    await save(
-      [...recordings.keys()].map(finishEdit),
-      "marked as checked",
-      () => location.hash === "#suggestions" && open(),
-    );
-    await open();
-  }
+  await showNext();
 }
 
 function close() {
@@ -402,7 +432,7 @@ async function open() {
   const checking = await load();
   if (!checking.has_model) {
     showEmpty("No suggestions yet", "Code some recordings by hand, and press T to train a model.");
-  } else if (recordings.size === 0) {
+  } else if (uncheckedVideos().length === 0 && queue().length === 0) {
     showEmpty("All suggestions are checked", "Press V to see the results.");
   } else {
     showForecast(checking);
@@ -414,6 +444,8 @@ async function open() {
 }
 
 const isPlaying = () => current !== null;
+const showsSuggestion = () => isPlaying() && !isUnfamiliar(current);
+const showsUnfamiliar = () => isPlaying() && isUnfamiliar(current);
 
 /** @type {import("./types.d.ts").View} */
 export const checkingView = {
@@ -421,17 +453,20 @@ export const checkingView = {
   open,
   refresh: open,
   close,
-  chooseClass: (label) => isPlaying() && accept(label),
+  chooseClass: (label) => showsSuggestion() && accept(label),
   commands: [
     { keys: ["Enter"], text: "start", run: start, isOffered: () => !isPlaying() },
+    { keys: ["Enter"], text: "code by hand", run: codeByHand, isOffered: showsUnfamiliar },
+    { keys: ["x"], text: "leave unobserved", run: leaveUnobserved, isOffered: showsUnfamiliar },
     ...[
       {
         keys: ["Enter"],
         text: "accept",
         help: "accept; the key of a class accepts as that class",
         run: () => accept(),
+        isOffered: showsSuggestion,
       },
-      { keys: ["x"], aliases: ["Delete", "Backspace"], text: "reject", run: reject },
+      { keys: ["x"], aliases: ["Delete", "Backspace"], text: "reject", run: reject, isOffered: showsSuggestion },
       { keys: [" "], text: "pause", help: "pause, play", run: () => (isLooping ? pause() : play()) },
       {
         keys: ["ArrowLeft", "ArrowRight"],
@@ -449,17 +484,18 @@ export const checkingView = {
         text: "start, end here",
         help: "move the bout's start, end here",
         run: (key) => moveEdge(key === "i" ? "start" : "end", player.currentTime),
+        isOffered: showsSuggestion,
       },
-      { keys: ["a"], help: "keep this bout, and mark another in the rest of the suggestion", run: split },
+      { keys: ["a"], help: "keep this bout, and mark another in the rest of the suggestion", run: split, isOffered: showsSuggestion },
       { keys: [",", "."], text: "speed", help: "slower, faster", run: (key) => changeSpeed(key === "," ? -1 : 1) },
       { keys: ["m"], help: "sound on, off", run: () => players.forEach((video) => (video.muted = !video.muted)) },
-    ].map((command) => ({ ...command, isOffered: isPlaying })),
+    ].map((command) => ({ isOffered: isPlaying, ...command })),
   ],
 };
 
 byId("check-start").onclick = () => enqueue(start);
-byId("check-accept").onclick = () => enqueue(() => accept());
-byId("check-reject").onclick = () => enqueue(reject);
+byId("check-accept").onclick = () => enqueue(() => (showsUnfamiliar() ? codeByHand() : accept()));
+byId("check-reject").onclick = () => enqueue(() => (showsUnfamiliar() ? leaveUnobserved() : reject()));
 byId("check-frame").onclick = () => (isLooping ? pause() : play());
 byId("check-lane").onpointerdown = (down) => {
   const edge = down.target instanceof HTMLElement && down.target.dataset.edge;

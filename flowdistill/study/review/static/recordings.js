@@ -41,8 +41,9 @@ const menu = byId("recording", HTMLSelectElement);
 const minimap = byId("minimap", HTMLCanvasElement);
 /** @type {import("./types.d.ts").Recording} */
 let recording = null;
-// The recording to show when the view opens next.
+// The recording to show when the view opens next, and optionally a span of it to code.
 let chosenVideo = "";
+let chosenSpan = null;
 /** @type {Item[]} */
 let items = [];
 /** @type {Item} */
@@ -434,7 +435,11 @@ async function nextSpan() {
 
   visited.push(idOf(next));
   await load(next.video);
-  span = { start: next.start, end: Math.min(next.end, recording.seconds) };
+  showSpan(next);
+}
+
+function showSpan({ start, end }) {
+  span = { start, end: Math.min(end, recording.seconds) };
   player.pause();
   setView((span.start + span.end) / 2, 1.6 * (span.end - span.start));
   seek(span.start);
@@ -729,8 +734,9 @@ function play() {
 
 const togglePlayback = () => (player.paused ? play() : player.pause());
 
-export function chooseRecording(video) {
+export function chooseRecording(video, interval = null) {
   chosenVideo = video;
+  chosenSpan = interval;
 }
 
 async function open() {
@@ -746,6 +752,10 @@ async function open() {
   showSection("recordings");
   visited = [];
   await load(entry.video);
+  if (chosenSpan) {
+    showSpan(chosenSpan);
+    chosenSpan = null;
+  }
 }
 
 /** @type {import("./types.d.ts").View} */

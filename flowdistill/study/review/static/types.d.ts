@@ -59,7 +59,10 @@ export interface UncheckedRecording
   extends Pick<Recording, "video" | "revision" | "start" | "seconds" | "fps" | "first_frame" | "size"> {
   box: number[] | null;
   unscored_seconds: number;
+  is_checked: boolean;
   suggestions: Suggestion[];
+  /** The spans that the model cannot score. Their label is empty. */
+  unfamiliar: Suggestion[];
 }
 
 export interface CurvePoint {
