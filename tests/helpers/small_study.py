@@ -41,12 +41,15 @@ def recording(
     return Recording(observation, "", "", seconds, events, [] if bouts is None else [Span(0, seconds)])
 
 
-def prediction(is_present: Sequence[bool], missing: Sequence[Span] = ()) -> Ethogram:
+def prediction(
+    is_present: Sequence[bool], missing: Sequence[Span] = (), unfamiliar: Sequence[bool] | bool = False
+) -> Ethogram:
     """Return the ethogram of a timeline with one row per second."""
     falls = np.array(is_present, np.float32)
     probabilities = np.column_stack([1 - falls, falls])
+    is_unfamiliar = np.broadcast_to(unfamiliar, len(falls))
     return Ethogram.from_timeline(
-        Timeline("a.mp4", ("background", "fall"), probabilities, falls < 0, 1, missing=tuple(missing))
+        Timeline("a.mp4", ("background", "fall"), probabilities, is_unfamiliar, 1, missing=tuple(missing))
     )
 
 

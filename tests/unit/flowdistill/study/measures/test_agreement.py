@@ -145,7 +145,7 @@ def test_equal_recordings_give_the_textbook_prediction_interval() -> None:
     for name, difference in enumerate(differences):
         pairs.append(RaterPair(coded(name, [Span(10 + difference, 20)]), predicted(name, [Span(10, 20)])))
     new = predicted("new", [Span(30, 40)])
-    results = StudyResults([new, pairs[0].reference, replace(new, unfamiliar=[Span(0, 50)])], [compare(pairs)])
+    results = StudyResults([new, pairs[0].reference], [compare(pairs)])
     table = results.table()
 
     low, high = stats.t.interval(0.9, 11, differences.mean(), differences.std(ddof=1) * np.sqrt(1 + 1 / 12))
@@ -153,7 +153,7 @@ def test_equal_recordings_give_the_textbook_prediction_interval() -> None:
     np.testing.assert_allclose(table.loc[0, "duration_bias":"duration_high"].astype(float), expected, atol=1e-3)
     np.testing.assert_allclose(results.agreement().loc[1, "bias":"loa_high"].astype(float), expected[:3], atol=1e-3)
     assert table["latency_high"][0] == pytest.approx(30 + abs(differences).max())
-    assert list(table["duration_verdict"]) == ["too similar", "hand-coded", "not validated"]
+    assert list(table["duration_verdict"]) == ["too similar", "hand-coded"]
     assert table["duration_low"][1:].isna().all()
 
 

@@ -53,6 +53,34 @@ def test_adding_correct_labels_never_makes_a_correct_result_wrong(
     assert list(events.itertuples(index=False)) == runs(is_present)
 
 
+@settings(max_examples=15, deadline=None)
+@given(stretches(".#"), stretches("..u"), stretches("..d"), st.booleans())
+@example("..##" * 6, "." * 20 + "u" + "...", "." * 24, True)
+@example("..##" * 6, "." * 20 + "u" + "...", "." * 24, False)
+@example("..##" * 6, "uu" + "." * 22, "d" * 6 + "." * 18, False)
+def test_unfamiliar_time_is_unobserved_unless_it_was_coded_by_hand(
+    truth: str, unfamiliar: str, done: str, is_checked: bool
+) -> None:
+    """The model is wrong in exactly the seconds marked ``u``, and the user codes those marked ``d``."""
+    is_present = where(truth, "#")
+    is_unfamiliar = where(unfamiliar, "u")
+    is_done = where(done, "d")
+    is_observed = is_done | ~is_unfamiliar
+    labeled = recording("a", runs(is_present & (is_observed if is_checked else is_done)), 24)
+    labeled = replace(labeled, annotated=runs(is_done), checked={"fall": [Span(0, 24)]} if is_checked else {})
+    ethogram = prediction(is_present ^ is_unfamiliar, unfamiliar=is_unfamiliar)
+
+    results = combine_results([labeled], ["fall"], [ethogram])
+    table = results.table(bin_seconds=6)
+    assert list(table["observed_seconds"]) == list(is_observed.reshape(4, 6).sum(axis=1))
+    assert list(table["total_seconds"].fillna(0)) == list((is_present & is_observed).reshape(4, 6).sum(axis=1))
+    assert list(table["duration_verdict"] != "incomplete") == list(is_observed.reshape(4, 6).all(axis=1))
+    assert not any(is_unfamiliar[int(event.start) : int(event.end)].any() for event in ethogram.events_to_check)
+
+    named = re.findall(r"a\.mp4 \(([\d.]+) to ([\d.]+) s", " ".join(results.warnings()))
+    assert [tuple(map(float, span)) for span in named] == runs(~is_observed)[:1]
+
+
 def test_accepting_the_first_part_of_a_long_bout_keeps_the_rest() -> None:
     part = [Span(55, 150)]
     labeled = replace(recording("a", part, 600), annotated=part, accepted={"fall": part})
