@@ -109,8 +109,9 @@ class Change(NamedTuple):
 
 
 TEMPORAL_SIGNALS = (*Posture._fields, *Relation._fields, *(f"change_{name}" for name in Change._fields))
-SIGNALS = (*TEMPORAL_SIGNALS, *Details._fields, *(f"second_{name}" for name in (*Posture._fields, *Details._fields)))
-"""The names of the values that ``silhouette_signals`` yields."""
+_SECOND_SIGNALS = tuple(f"second_{name}" for name in (*Posture._fields, *Details._fields))
+SIGNALS = (*TEMPORAL_SIGNALS, *Details._fields, *_SECOND_SIGNALS, "foreground")
+"""The names of the values that ``silhouette_signals`` yields. ``foreground`` is a fraction of the frame's area."""
 
 
 def sampled_median(image: np.ndarray) -> float:
@@ -489,7 +490,9 @@ def silhouette_signals(frames: Iterable[np.ndarray], fps: float) -> Iterator[np.
         subjects += [(Posture(), Details())] * (2 - len(bodies))
         (posture, details), (second_posture, second_details) = subjects
         change = _measure_change(previous_gray, comparison.gray, comparison.difference, scene.brightness)
-        yield np.array([*posture, *_relate(bodies), *change, *details, *second_posture, *second_details], np.float32)
+        foreground = cv2.countNonZero(comparison.foreground) / comparison.foreground.size
+        signals = [*posture, *_relate(bodies), *change, *details, *second_posture, *second_details, foreground]
+        yield np.array(signals, np.float32)
 
         background.update(image, index / fps, comparison)
         previous = image

@@ -48,7 +48,7 @@ class View(NamedTuple):
         kind: ``frames`` are uint8 RGB (num_frames, side, side, 3), evenly spaced in time. ``pairs`` are uint8 gray
             (16, 2, 96, 128), evenly spaced pairs of frames that are 1/14 s apart. The other kinds are only for
             recordings. ``activity`` is float32 (42, 14), the ``activity_signals`` of the window's step, the 33 before
-            it and the 8 after it. ``silhouettes`` is float32 (13, 81), the ``silhouette_signals`` of the step and of 6
+            it and the 8 after it. ``silhouettes`` is float32 (13, 82), the ``silhouette_signals`` of the step and of 6
             steps on each side. ``change`` is float32 (16, 4), the number of pixels in each of the window's pairs that
             change by more than each of the ``CHANGE_CUTOFFS``.
         zoom: Crop a clip to a square around what moves most, and a recording to a box around all its recent motion.

@@ -47,7 +47,7 @@ from flowdistill.inference.video import Stream, boxes_of, newest, sliding_window
 from flowdistill.runs.layout import RunLayout
 from flowdistill.temporal.events import Span
 from flowdistill.temporal.observation import Observation
-from flowdistill.temporal.timeline import Timeline, find_unfamiliar
+from flowdistill.temporal.timeline import Timeline
 from pipeline_lib.artifacts.checksums import digest
 from pipeline_lib.config.data import FrameFormat
 from pipeline_lib.config.experiments import EvalConfig
@@ -507,14 +507,15 @@ class EventAdapter(ViewAdapter):
     def _decode(
         self, rows: Arrays, times: np.ndarray, missing: Sequence[tuple[float, float]]
     ) -> tuple[np.ndarray, np.ndarray]:
-        """Decode the windows centered at ``times``. Return probabilities and an unfamiliar flag for each frame pair."""
+        """Return probabilities and an unfamiliar flag for each frame pair. Times start at the first frame."""
         # Windows with too many missing frames get all-zero scores, which favor no state.
         is_observed = missing_fraction(missing, times, self.config.window) <= MAX_MISSING_FRACTION
         probabilities = hmm.decode(rows["scores"] * is_observed[:, None, None, None], **self.model.hmm)
         probabilities = hmm.refine(
             probabilities, rows["threshold_logits"], self.model.threshold_weights, self.config.multi_label
         )
-        return probabilities, find_unfamiliar(rows["familiarity"] * is_observed).repeat(PAIRS_PER_STEP)
+        unfamiliar = hmm.find_unfamiliar(rows["familiarity"] * is_observed, times)
+        return probabilities, unfamiliar.repeat(PAIRS_PER_STEP)
 
     def _score_trial(self, observations: Sequence[Observation], cache: Path) -> list[tuple[Arrays, Timing]]:
         """Score all windows of each region, reusing the run's features or resuming from ``cache`` if possible."""
@@ -557,7 +558,8 @@ class EventAdapter(ViewAdapter):
         timelines = []
         for observation, (rows, timing) in zip(observations, scored, strict=True):
             times = step_times(len(rows["scores"]), self.config.window)
-            decoded = self._decode(rows, timing.start + times, timing.missing)
+            missing = [(start - timing.start, end - timing.start) for start, end in timing.missing]
+            decoded = self._decode(rows, times, missing)
             timelines.append(self._timeline(observation, timing, pair_times(len(times), self.config.window), decoded))
         return timelines
 

@@ -7,12 +7,16 @@ chain per event class otherwise. State 0 is background, followed by ``PHASES`` s
 """
 
 import numpy as np
+from scipy.ndimage import find_objects, label, median_filter
 from scipy.special import expit, logit
 
 OFFSETS = (-6, -4, -2, 0, 2, 4, 6)
 """Each window predicts (votes on) the steps at these offsets, so that every step is scored with temporal context."""
 PHASES = 3
 """The number of states per event class, which model the beginning, the middle and the end of an event."""
+WARM_UP_SECONDS = 8.0
+"""Background subtraction finds a subject only once it has moved, which normally takes less than this."""
+_GROSS_FAMILIARITY = -1.0
 _MIN_LOGIT = -60.0
 _MIN_PROBABILITY = 1e-4
 
@@ -164,3 +168,20 @@ def refine(
         events /= np.maximum(events.sum(axis=1, keepdims=True), 1)
         background = np.maximum(1 - events.sum(axis=1), 0)
     return np.column_stack([background, events]).astype(np.float32)
+
+
+def find_unfamiliar(familiarity: np.ndarray, times: np.ndarray) -> np.ndarray:
+    """Convert the familiarity scores of consecutive windows to a mask (T,) of the unfamiliar ones.
+
+    Brief dips below zero and the warm-up of the background model are ignored. They occur in the held-out recordings
+    too, so the error estimates include them. A gross change, such as darkness, counts however brief it is.
+
+    Args:
+        familiarity: The scores (T,), which are negative for unfamiliar windows.
+        times: The center (T,) of each window, in seconds after the first frame.
+    """
+    is_unfamiliar = median_filter(familiarity, 9) < 0
+    for (run,) in find_objects(label(is_unfamiliar)[0]):
+        is_warm_up = times[run.start] < WARM_UP_SECONDS / 4 and times[run.stop - 1] < min(WARM_UP_SECONDS, times[-1])
+        is_unfamiliar[run] = not is_warm_up
+    return np.asarray(is_unfamiliar | (familiarity < _GROSS_FAMILIARITY))

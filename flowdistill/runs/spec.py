@@ -106,7 +106,14 @@ class HeadOptions(Section):
     applies only if the model uses the encoder to classify."""
     tolerance: float | None = None
     """Flag a video as unfamiliar if its Euclidean distance from all training videos exceeds this value, or up to twice
-    this value if the training videos are diverse. This suits cheap measurements, since the encoder then always runs."""
+    this value if the training videos are diverse. This suits cheap measurements, since the encoder then always runs,
+    unless the output is ``auxiliary``."""
+    min_support: float = 0.0
+    """With ``tolerance``, a training sample counts only if at least this fraction of all samples is that close to it.
+    Use this for a measurement that sometimes fails. It is then ignored if it fails often in the training videos."""
+    masked: bool = False
+    """With ``tolerance``, the last value of the output is a mask. A sample is checked only if it is 1, but all training
+    samples serve as references. The output is ignored unless the mask is 1 in most samples of some class."""
     auxiliary: bool = False
     """For recordings, drop the encoder unless it improves event detection. Use this for indirect cues like context."""
 

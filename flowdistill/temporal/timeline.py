@@ -175,11 +175,3 @@ class Timeline:
         rows = slice(first, last)
         start = self.start + first / self.fps
         return replace(self, probabilities=self.probabilities[rows], unfamiliar=self.unfamiliar[rows], start=start)
-
-
-def find_unfamiliar(familiarity: np.ndarray) -> np.ndarray:
-    """Convert the familiarity scores (T,) of consecutive windows to a mask, ignoring brief dips below zero."""
-    # The import is slow, and the review page needs only stored timelines.
-    from scipy.ndimage import median_filter
-
-    return np.asarray(median_filter(familiarity, 9) < 0)

@@ -26,10 +26,12 @@ def nose(mouse: Mouse) -> complex:
     return position + cmath.rect(NOSE_LENGTH, heading)
 
 
-def draw(mice: Sequence[Mouse], shift: complex = 0, texture: float = 0) -> np.ndarray:
+def draw(
+    mice: Sequence[Mouse], shift: complex = 0, texture: float = 0, objects: Sequence[complex] = OBJECTS
+) -> np.ndarray:
     """Return a uint8 RGB frame (120, 160, 3). The left object is as bright as the floor, and differs only in color."""
     frame = np.clip(FLOOR + texture * np.random.default_rng(0).standard_normal((120, 160, 1)), 0, 255).astype(np.uint8)
-    for center, color in zip(OBJECTS, [(215, 135, 10), (35, 80, 150)], strict=True):
+    for center, color in zip(objects, [(215, 135, 10), (35, 80, 150)], strict=True):
         cv2.circle(frame, _pixel(center + shift), OBJECT_RADIUS, color, cv2.FILLED)
 
     for position, heading in mice:

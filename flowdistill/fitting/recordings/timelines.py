@@ -36,7 +36,7 @@ from flowdistill.temporal.events import (
     unassisted,
     widen_points,
 )
-from flowdistill.temporal.timeline import Timeline, find_unfamiliar
+from flowdistill.temporal.timeline import Timeline
 from pipeline_lib.artifacts.progress import Progress
 from pipeline_lib.utils.errors import TooFewLabels
 
@@ -60,22 +60,21 @@ class CrossValidation(NamedTuple):
 
 
 def _held_out_familiarity(model: SplitModel, decoder: Decoder, store: FeatureStore) -> np.ndarray:
-    """Compare the held-out steps of a split with its training steps. Return 1 if they are familiar, and else -1."""
+    """Compare the held-out steps of a split with its training steps. Return their familiarity, clipped at 0 above."""
     rows = np.flatnonzero(model.split.held_out)
-    is_familiar = np.ones(len(rows), bool)
+    familiarity = np.zeros(len(rows))
     for feature, (references, threshold) in fit_detectors(model, decoder.fusion, store).items():
         # Almost every step is close to one of a few references, and then need not be compared with the rest.
-        detectors = [
+        screening, detector = [
             Familiarity(torch.from_numpy(subset), torch.tensor(threshold), feature.head)
             for subset in (evenly_spaced(references, _SCREENING_REFERENCES), references)
         ]
         for block in heads.blocks(np.arange(len(rows))):
             features = torch.from_numpy(store.features(feature.name, model.targets.ids, rows[block])).float()
-            is_doubtful = torch.ones(len(block), dtype=torch.bool)
-            for detector in detectors:
-                is_doubtful[is_doubtful.clone()] = detector(features[is_doubtful]) < 0
-            is_familiar[block] &= ~is_doubtful.numpy()
-    return np.where(is_familiar, 1.0, -1.0)
+            margins = screening(features)
+            margins[margins < 0] = detector(features[margins < 0])
+            familiarity[block] = np.minimum(familiarity[block], margins.numpy())
+    return familiarity
 
 
 def predict_held_out(steps: Steps, splits: Sequence[Split], store: FeatureStore) -> CrossValidation:
@@ -115,11 +114,13 @@ def _timelines(steps: Steps, probabilities: np.ndarray, familiarity: np.ndarray)
     """Cut the probabilities (N, 4, C) and the familiarity (N,) of all steps into a timeline for each recording."""
     timelines = {}
     for id, recording in steps.recordings.items():
+        scores = familiarity[steps.rows[id]]
+        times = (np.arange(len(scores)) + 0.5) / steps.fps
         timelines[id] = Timeline(
             video=recording.file,
             classes=steps.classes,
             probabilities=probabilities[steps.rows[id]].reshape(-1, len(steps.classes)),
-            unfamiliar=find_unfamiliar(familiarity[steps.rows[id]]).repeat(PAIRS_PER_STEP),
+            unfamiliar=hmm.find_unfamiliar(scores, times).repeat(PAIRS_PER_STEP),
             fps=steps.fps * PAIRS_PER_STEP,
             start=steps.timings[id].start,
             multi_label=steps.multi_label,

@@ -390,7 +390,9 @@ function showForecast({ recalls, obstacle }) {
   byId("forecast-time").textContent = suggestions.length
     ? `You will watch ${duration(watched)} of the ${duration(unscored)} that nobody has coded ` +
       `(${percent(watched / unscored)}). The estimate ${pace}. You can stop at any time, and resume later.`
-    : `The model suggests nothing more in ${counted(uncheckedVideos().length, "recording")}. You can mark them as checked.`;
+    : `The model suggests nothing more in ${
+      counted(uncheckedVideos().length, "recording")
+    }. You can mark them as checked.`;
 
   const found = sum(recalls.map((recall) => recall.num_found));
   const total = sum(recalls.map((recall) => recall.num_bouts));
@@ -414,7 +416,11 @@ function showForecast({ recalls, obstacle }) {
 
 async function start() {
   if (openItems("suggestions").length === 0 && uncheckedVideos().length > 0) {
-    await save(uncheckedVideos().map(finishEdit), "marked as checked", () => location.hash === "#suggestions" && open());
+    await save(
+      uncheckedVideos().map(finishEdit),
+      "marked as checked",
+      () => location.hash === "#suggestions" && open(),
+    );
     await load();
   }
   await showNext();
@@ -486,7 +492,12 @@ export const checkingView = {
         run: (key) => moveEdge(key === "i" ? "start" : "end", player.currentTime),
         isOffered: showsSuggestion,
       },
-      { keys: ["a"], help: "keep this bout, and mark another in the rest of the suggestion", run: split, isOffered: showsSuggestion },
+      {
+        keys: ["a"],
+        help: "keep this bout, and mark another in the rest of the suggestion",
+        run: split,
+        isOffered: showsSuggestion,
+      },
       { keys: [",", "."], text: "speed", help: "slower, faster", run: (key) => changeSpeed(key === "," ? -1 : 1) },
       { keys: ["m"], help: "sound on, off", run: () => players.forEach((video) => (video.muted = !video.muted)) },
     ].map((command) => ({ isOffered: isPlaying, ...command })),

@@ -98,12 +98,28 @@ def test_the_view_and_the_features_of_a_step_describe_that_step():
     features = np.array([row["silhouettes.context"] for row in encoders.encode_windows(windows)])
 
     column = SIGNALS.index("num_subjects")
-    own, neighbors, slope, mean = features[
-        :, [column, *(len(SIGNALS) + column + len(TEMPORAL_SIGNALS) * np.arange(3))]
-    ].T
+    num_own = SIGNALS.index("foreground")
+    own, neighbors, slope, mean = features[:, [column, *(num_own + column + len(TEMPORAL_SIGNALS) * np.arange(3))]].T
     assert own.tolist() == [0, 0, 1, 0, 0]
     assert (neighbors.tolist(), slope.tolist()) == ([0, 0.5, 0, 0.5, 0], [0, 1, 0, -1, 0])
     np.testing.assert_allclose(mean, 1 / (2 * SILHOUETTE_CONTEXT + 1), atol=1e-3)
+
+
+def test_the_measurements_for_familiarity_show_a_lost_subject_a_moved_camera_and_the_touched_object():
+    encoders = Encoders(["silhouettes"], EncoderOptions(window=2.0), torch.device("cpu"))
+
+    def measure(mice: list, **options) -> dict[str, np.ndarray]:
+        *_, signals = silhouette_signals([*map(draw, WALK), draw(mice, **options)], FPS)
+        return next(encoders.encode_windows([{"silhouettes": np.tile(signals, (2 * SILHOUETTE_CONTEXT + 1, 1))}]))
+
+    exploring = measure([(OBJECTS[1] + 24j, -np.pi / 2)])
+    resting = measure([(100 + 90j, 0.0)])
+    np.testing.assert_allclose(exploring["silhouettes.object"], [110 / 200, 40 / 200, 1], atol=0.01)
+    np.testing.assert_allclose(resting["silhouettes.object"], [110 / 200, 40 / 200, 0], atol=0.01)
+
+    others = [exploring, measure([]), measure([(100 + 90j, 0.0)], shift=12 + 12j)]
+    distances = [np.linalg.norm(other["silhouettes.subject"] - resting["silhouettes.subject"]) for other in others]
+    assert list(np.greater(distances, encoders.modules["silhouettes"].outputs["subject"].tolerance)) == [0, 1, 1]
 
 
 @pytest.mark.parametrize("num_frames", [2, 3, 8, 17, 31, 46])

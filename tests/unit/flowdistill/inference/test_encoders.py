@@ -250,7 +250,8 @@ def test_each_built_in_feature_has_its_documented_role():
     recordings = roles(["activity", "change", "motion", "scene", "silhouettes"], RECORDINGS)
     assert recordings["ridge"] == {"activity.context", "motion_zoom.plain"}
     assert recordings["random_features"] == {"activity.context"}
-    assert recordings["auxiliary"] == recordings["trees"] == {"activity.context", "silhouettes.context"}
+    assert recordings["trees"] == {"activity.context", "silhouettes.context"}
+    assert recordings["auxiliary"] == {*recordings["trees"], "silhouettes.object"}
     assert "motion_zoom.plain" not in recordings["standardize"]
     assert not Encoders(["scene"], RECORDINGS, CPU).views["scene"].normalize
     for name in ("activity", "change", "silhouettes"):

@@ -64,7 +64,7 @@ def predicted_bouts(result: flowdistill.FitResult) -> list[tuple[float, float]]:
 
 def test_freezing_is_detected_at_sub_step_resolution_without_running_a_network(freezing):
     np.testing.assert_allclose(predicted_bouts(freezing), NEW_BOUTS, atol=0.14)
-    assert set(freezing.model.model.encoders.modules) == {"change", "scene"}
+    assert set(freezing.model.model.encoders.modules) == {"change", "scene", "silhouettes"}
     assert read_results(freezing.weights).models["changed pixels"]["accuracy"] > 0.95
 
 

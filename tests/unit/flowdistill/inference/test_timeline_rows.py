@@ -6,12 +6,13 @@ import numpy as np
 import pyarrow.parquet as pq
 import pytest
 
+from flowdistill.inference.hmm import find_unfamiliar
 from flowdistill.runs.timeline_table import read_timelines, timelines_table
 from flowdistill.study.measures.bouts import measure_bouts
 from flowdistill.study.measures.ethogram import Ethogram
 from flowdistill.temporal.events import Span
 from flowdistill.temporal.observation import Observation
-from flowdistill.temporal.timeline import Timeline, find_unfamiliar
+from flowdistill.temporal.timeline import Timeline
 from pipeline_lib.artifacts.checksums import CorruptFileError
 from pipeline_lib.artifacts.tables import write_table
 
@@ -70,9 +71,25 @@ def test_a_stored_timeline_is_read_back(tmp_path):
     assert (stored.name, TIMELINE.name) == ("a.mp4 (left)", "a.mp4")
 
 
-@pytest.mark.parametrize(("length", "expected"), [(4, 0), (5, 5)])
-def test_only_sustained_unfamiliarity_is_flagged(length, expected):
-    assert find_unfamiliar(np.pad(np.full(length, -0.1), 10)).sum() == expected
+@pytest.mark.parametrize(
+    ("first", "end", "score", "is_flagged"),
+    [
+        pytest.param(10, 14, -0.1, False, id="brief"),
+        pytest.param(10, 15, -0.1, True, id="sustained"),
+        pytest.param(10, 11, -3, True, id="brief but gross"),
+        pytest.param(0, 12, -0.1, False, id="warm-up"),
+        pytest.param(0, 12, -3, True, id="gross during the warm-up"),
+        pytest.param(0, 20, -0.1, True, id="longer than a warm-up"),
+    ],
+)
+def test_only_sustained_or_gross_unfamiliarity_is_flagged(first, end, score, is_flagged):
+    familiarity = np.zeros(30)
+    familiarity[first:end] = score
+    np.testing.assert_array_equal(find_unfamiliar(familiarity, np.arange(30) / 2), (familiarity < 0) & is_flagged)
+
+
+def test_a_short_video_that_stays_unfamiliar_is_not_a_warm_up():
+    assert find_unfamiliar(np.full(10, -0.1), np.arange(10) / 2).all()
 
 
 def test_times_are_given_in_milliseconds():
