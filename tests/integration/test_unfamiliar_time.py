@@ -84,14 +84,16 @@ def film(path: Path, trial: Trial) -> pd.DataFrame:
 
 @pytest.fixture(scope="module")
 def study(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Fit on five coded trials. In two trials that nobody has coded, the light fails, and the mouse is hidden."""
+    """Fit on six coded trials. In two trials that nobody has coded, the light fails, and the mouse is hidden."""
     folder = tmp_path_factory.mktemp("unfamiliar")
-    events = [film(folder / f"{name}.mp4", Trial(seed)).assign(path=f"{name}.mp4") for seed, name in enumerate("abcde")]
+    events = [
+        film(folder / f"{name}.mp4", Trial(seed)).assign(path=f"{name}.mp4") for seed, name in enumerate("abcdef")
+    ]
     pd.concat(events).to_csv(folder / "events.csv", index=False)
-    film(folder / "dark.mp4", Trial(5, 20, disturbance="dark", start=12, end=20))
-    film(folder / "hidden.mp4", Trial(6, 20, disturbance="hidden", start=12, end=20))
+    film(folder / "dark.mp4", Trial(6, 20, disturbance="dark", start=12, end=20))
+    film(folder / "hidden.mp4", Trial(7, 20, disturbance="hidden", start=12, end=20))
 
-    names = [*"abcde", "dark", "hidden"]
+    names = [*"abcdef", "dark", "hidden"]
     pd.DataFrame({"file": [f"{name}.mp4" for name in names], "subject": names}).to_csv(
         folder / "sheet.csv", index=False
     )
