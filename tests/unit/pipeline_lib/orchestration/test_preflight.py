@@ -78,6 +78,16 @@ def test_missing_subsets_and_classes_are_found_after_the_manifest() -> None:
         check("d3d_demo", experiments=experiments, datasets=whole | listed("part", train="az", validation="a"))
 
 
+@pytest.mark.slow
+def test_videos_that_show_no_class_require_a_multi_label_objective() -> None:
+    datasets = listed("mine", train="ab-", validation="ab")
+    experiment: dict[str, Any] = {"dataset": "mine"}
+    with pytest.raises(UserError, match=r"baseline_demo\.objective\.multi_label"):
+        check("baseline_demo", experiments={"baseline_demo": experiment}, datasets=datasets)
+    experiment["objective"] = {"name": "classification", "multi_label": True}
+    check("baseline_demo", experiments={"baseline_demo": experiment}, datasets=datasets)
+
+
 def test_seeds_that_share_a_teacher_are_reported() -> None:
     for teacher_seeds, shared in (([0], ["teacher_demo"]), ([0, 1, 2], [])):
         experiments = {"d3d_demo": {"seeds": [0, 1, 2]}, "teacher_demo": {"seeds": teacher_seeds}}
