@@ -84,7 +84,9 @@ class RuleFiles:
     def tokens(self, wildcards):
         if not self.has_inputs(wildcards):
             return []
-        return [as_input(path) for path in RERUNS.inputs(self.name(wildcards), wildcards.token)]
+        paths = RERUNS.inputs(self.name(wildcards), wildcards.token)
+        # A finished job must not run again because its manifest has just been rebuilt, and so has a newer token.
+        return list(map(ancient if wildcards.token.startswith("done-") else as_input, paths))
 
     @exit_on_user_error()
     def arguments(self, wildcards, threads):

@@ -308,7 +308,7 @@ def _build_trainer(
 
     # Set up checkpointing and logging.
     # Only rank 0 has looked up the job in the ledger.
-    version = ranks.broadcast_object(stage.record["digest"])
+    version = str(ranks.broadcast_object(stage.record["digest"]))
     checkpoints = Checkpoints(output / "checkpoints", version, recipe.keep_checkpoints)
     if ranks.is_main:
         claim(checkpoints.folder, checkpoints.digest)

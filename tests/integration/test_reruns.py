@@ -253,7 +253,7 @@ def test_a_new_video_recomputes_one_shard_per_stage(project: Project, options: t
 @pytest.mark.slow
 def test_a_new_validation_video_trains_nothing(project: Project) -> None:
     add_video(project, "validation")
-    assert {path.split("/")[1] for path in computed(project, BASELINE)} == {"manifests", "frames"}
+    assert project.succeed(BASELINE).jobs == {"manifest": 1, "extract_frames": 1}
 
 
 def test_a_replaced_video_with_the_same_name_and_mtime_is_detected(project: Project) -> None:
