@@ -18,6 +18,7 @@ from pipeline_lib.artifacts.job_status import mark_stopped
 from pipeline_lib.artifacts.progress import log_to_stderr
 from pipeline_lib.orchestration.checks.preflight import Preflight
 from pipeline_lib.orchestration.code_edits import CodeEdits, find_code_edits
+from pipeline_lib.orchestration.distill_summary import describe_distillation, pending_distillations
 from pipeline_lib.orchestration.distill_targets import remember_presets
 from pipeline_lib.orchestration.plan import Plan, load_plan
 from pipeline_lib.orchestration.reruns import Reruns
@@ -270,7 +271,7 @@ class Invocation:
         return "\n\n".join(filter(None, paragraphs))
 
     def _check_plan(self) -> None:
-        """Say why the planned jobs run, and warn about their problems."""
+        """Say why the planned jobs run, warn about their problems, and introduce each ``distill_NAME``."""
         self._publish_plan()
         # A dry run ends with the reasons instead.
         reasons = "" if self.flags.is_dry_run else self.reruns.explain()
@@ -282,6 +283,11 @@ class Invocation:
         # Unless this is a dry run, `start` makes the first check. It is repeated here after each manifest.
         if self.flags.is_dry_run or self._preflight.has_run:
             self._preflight.check()
+
+        for dataset in pending_distillations(self.reruns):
+            if dataset not in self._announced:
+                self._announced.add(dataset)
+                log_message(describe_distillation(self.reruns, dataset))
 
     def _publish_plan(self) -> None:
         planned = self.reruns.planned_jobs()
