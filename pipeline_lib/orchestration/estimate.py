@@ -42,6 +42,8 @@ FRAMES_PER_CORE = 250.0
 """Extraction throughput (decode, resize, JPEG encode) in 340×256 frames per second per core, on the same CPU."""
 GIGAFLOPS_PER_CORE = 20.0
 """Achieved training GFLOP/s of one 2.4 GHz core, measured with narrow models on EgoGestAR."""
+TRAINED_FRAMES_PER_CORE = 1800.0
+"""Frames per second that a core trains on, apart from the MACs. This limits small networks (measured at 48×48)."""
 BYTES_PER_PIXEL = 0.16
 """Size of an RGB JPEG at quality 75, and of one channel of a flow JPEG at quality 95."""
 ASPECT = 4 / 3
@@ -317,7 +319,7 @@ def _with_hours(stage: StageCost, gmacs: float, speeds: Speeds | None) -> StageC
     if speeds:
         stage.gpu_hours = 2 * gmacs / (1000 * speeds.gpu_teraflops) / 3600
     else:
-        stage.cpu_hours = 2 * gmacs / GIGAFLOPS_PER_CORE / 3600
+        stage.cpu_hours = (stage.cpu_hours or 0.0) + 2 * gmacs / GIGAFLOPS_PER_CORE / 3600
     return stage
 
 
@@ -357,11 +359,10 @@ def _training(plan: Plan, replicate: Replicate, num_replicates: int, speeds: Spe
     clips = num_replicates * recipe.num_steps * recipe.global_batch_size
     stage = StageCost("training", replicate.experiment, num_replicates, rule=replicate.trained.stage)
     stage.basis = f"{recipe.steps:,} steps × {recipe.global_batch_size} clips × {gmacs:.1f} GMACs"
-    if speeds:
-        has_rgb = any("rgb" in streams(source.trained.modality) for source in (replicate, replicate.teacher) if source)
-        stage.cpu_hours = (
-            clips * recipe.sampling.num_frames * (has_rgb + replicate.reads_motion) / speeds.core_frames / 3600
-        )
+    has_rgb = any("rgb" in streams(source.trained.modality) for source in (replicate, replicate.teacher) if source)
+    num_rgb_frames = has_rgb * recipe.sampling.num_frames * (2 if recipe.sampling.frame_offset else 1)
+    frames = clips * (num_rgb_frames + replicate.reads_motion * recipe.sampling.num_frames)
+    stage.cpu_hours = frames / (speeds.core_frames if speeds else TRAINED_FRAMES_PER_CORE) / 3600
     if speeds and speeds.graph_teraflops and is_capturable(replicate.training):
         speeds = replace(speeds, gpu_teraflops=speeds.graph_teraflops)
         stage.basis += ", CUDA graph"
