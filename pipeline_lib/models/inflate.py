@@ -99,12 +99,12 @@ def convert_stem(state: Mapping[str, Tensor], network: VideoNetwork) -> dict[str
     """
     source_channels = len(state["input_scale"]) if "input_scale" in state else 3
     in_channels = network.input.channels
-    stem = next((name for name, tensor in network.state_dict().items() if tensor.dim() in (4, 5)), None)
+    stem = next((name for name, tensor in network.state_dict().items() if tensor.dim() in (4, 5)), "")
     if source_channels == in_channels or stem not in state or state[stem].shape[1] % source_channels:
         return dict(state)
 
     # If frames are stacked as channels, each frame keeps its own filter.
-    kernel = state[stem].unflatten(1, (source_channels, -1)).mean(1)
+    kernel = torch.unflatten(state[stem], 1, (source_channels, -1)).mean(1)
     return {
         **state,
         stem: torch.cat([kernel] * in_channels, dim=1),

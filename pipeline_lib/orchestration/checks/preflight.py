@@ -419,7 +419,7 @@ class Preflight:
                     "num_classes": num_classes if has_plugins else 2,
                 }
 
-        checkpoints = {}
+        checkpoints: dict[str, dict[str, Any]] = {}
         for replicate in self._trainings():
             for start in replicate.imported_starts:
                 if start.file is not None and not self.layout.start(start.name).is_file():
