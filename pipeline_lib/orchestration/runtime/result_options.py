@@ -33,11 +33,14 @@ def dry_run_table(reruns: Reruns) -> str:
         is_named = reruns.rule(name) in reruns.flags.omitted or str(reruns.layout.root / name) in reruns.flags.omitted
         return is_named or any(map(is_omitted, reruns.upstream(name)))
 
-    planned = reruns.planned_jobs()
+    planned = {name: rule for name, rule in reruns.planned_jobs().items() if not is_omitted(name)}
     groups = defaultdict(list)
+    computed = [name for name, rule in planned.items() if rule != "restore"]
+    for weights in dict.fromkeys(weights for name in computed for weights in reruns.imported_weights(name)):
+        if not (reruns.layout.root / weights).exists():
+            groups["import_weights", "not imported yet"].append(weights)
     for name in reruns.in_order(planned):
-        if not is_omitted(name):
-            groups[planned[name], _why(reruns, name)].append(name)
+        groups[planned[name], _why(reruns, name)].append(name)
 
     rows = []
     for (rule, reason), names in groups.items():

@@ -175,6 +175,15 @@ def test_only_the_rows_of_other_rules_are_taken_from_snakemake() -> None:
     assert other_files(Layout(Path("out")), "\n".join(kept + dropped), Path("scratch")) == kept
 
 
+def test_a_dry_run_lists_the_import_of_pretrained_weights(repository: Path, tmp_path: Path) -> None:
+    settings = ["experiments.baseline_demo.init_from=imported/mine"]
+    plan = load_plan(repository, [], {"output": str(tmp_path)}, settings, ["baseline_demo"])
+    reruns = Reruns(plan)
+    reruns.request([plan.replicate("baseline_demo").weights])
+    rules = [row.split()[0] for row in dry_run_table(reruns).splitlines()[2:]]
+    assert rules == ["import_weights", "generate_videos", "manifest", "extract_frames", "train_baseline"]
+
+
 STEPS = st.sampled_from(["keep", "run", "reconfigure", "edit 0", "edit 1", "edit 2"])
 
 
