@@ -10,8 +10,8 @@ from small_fit import write_video
 from flowdistill.study.thumbnails import ThumbnailStore, compare_video, find_copy, take_thumbnails
 
 
-def film(path: Path, seed: int, fps: int = 10, start: float = 0, width: int = 96, **options: str) -> str:
-    """Film 8 s of a small, faint animal. All trials have the same floor and the same bright, blinking lamp."""
+def render(path: Path, seed: int, fps: int = 10, start: float = 0, width: int = 96, **options: str) -> str:
+    """Render 8 s of a small, faint animal. All trials have the same floor and the same bright, blinking lamp."""
     floor = np.random.default_rng(0).uniform(60, 120, (8, 12)).repeat(8, 0).repeat(8, 1)
     phases = np.random.default_rng(seed).uniform(0, 6, 2)
     with av.open(path, "w") as video:
@@ -29,16 +29,16 @@ def film(path: Path, seed: int, fps: int = 10, start: float = 0, width: int = 96
 
 @pytest.mark.parametrize("keyframe_interval", ["5", "250"])
 def test_only_a_file_with_the_same_images_at_the_same_times_is_a_copy(tmp_path: Path, keyframe_interval: str) -> None:
-    original = film(tmp_path / "trial1.mp4", 1, g=keyframe_interval)
+    original = render(tmp_path / "trial1.mp4", 1, g=keyframe_interval)
     store = ThumbnailStore(tmp_path)
     store.put("content", take_thumbnails(original))
     thumbnails = store.get("content")
 
-    copy = film(tmp_path / "small.mkv", 1, fps=15, width=72, crf="28")
+    copy = render(tmp_path / "small.mkv", 1, fps=15, width=72, crf="28")
     others = [
-        film(tmp_path / "trial1.mkv", 2),
-        film(tmp_path / "trial2.mp4", 3),
-        film(tmp_path / "late.mp4", 1, start=3),
+        render(tmp_path / "trial1.mkv", 2),
+        render(tmp_path / "trial2.mp4", 3),
+        render(tmp_path / "late.mp4", 1, start=3),
     ]
     assert compare_video(thumbnails, copy) == "same"
     assert [compare_video(thumbnails, other) for other in others] == ["different"] * 3
