@@ -529,6 +529,8 @@ def test_a_coding_is_not_relinked_to_another_trial_of_the_same_name_and_length(c
     assert list(pd.read_csv("sheet.csv")["file"]) == ["videos/a.mp4", "archive/cohort1/renamed.mp4"]
     coded = {one.subject: one.events[0][:3] for one in Session(Path("run")).codings.recordings() if one.events}
     assert coded == {"rat1": EXPECTED["a"][0], "rat2": EXPECTED["b"][0]}
+    # The old folder is no longer part of the study, except for the video that the sheet still lists there.
+    assert "c" not in coded_bouts("run")
 
 
 @pytest.mark.slow

@@ -571,7 +571,9 @@ def read_label_files(dataset: FitDataset, notes: LabelNotes | None = None) -> li
     rows = _read_annotations(dataset, notes)
     if not dataset.annotations:
         notes.format = "no labels"
-        files = sorted(index.files(), key=lambda file: split_suffix(file)[1] in RAW_SUFFIXES)
+        # Further roots are only there for the videos that the sheet lists.
+        files = [file for file in index.files() if as_path(file).is_relative_to(index.roots[0])]
+        files.sort(key=lambda file: split_suffix(file)[1] in RAW_SUFFIXES)
         rows = [Row(index.roots[0], file, subset=UNLABELED) for file in files]
     ethogram = {row.label for row in rows if row.is_event}
 
