@@ -200,6 +200,25 @@ def test_the_files_of_a_local_backbone_are_in_the_key_and_in_the_provenance(lab:
     assert not set(before) & set(training_identities(plan, "mine"))
 
 
+@pytest.mark.slow
+def test_a_subset_of_a_detection_dataset_depends_only_on_its_own_boxes(lab: Lab) -> None:
+    plan = lab.plan({"datasets": {"mine": {"format": "boxes"}}})
+
+    def subset_digests(moved: str) -> tuple[str, str]:
+        rows = [
+            f"{name}.mp4,0.2,0.1,0.1,{0.6 if name == moved else 0.5},0.5,{label},{subset}\n"
+            for name, (label, subset) in ROWS.items()
+        ]
+        (lab.folder / "list.csv").write_text("".join(["path,time,x1,y1,x2,y2,label,subset\n", *rows]))
+        update(plan, plan.layout.summary("mine"))
+        parts = decide(plan, plan.layout.summary("mine")).parts
+        return parts["train videos of split 1"], parts["validation videos of split 1"]
+
+    train_videos, validation_videos = zip(*map(subset_digests, ["", "train0", "validation0"]), strict=True)
+    assert train_videos[0] == train_videos[2] != train_videos[1]
+    assert validation_videos[0] == validation_videos[1] != validation_videos[2]
+
+
 # The ledger alone
 
 
