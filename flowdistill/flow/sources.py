@@ -405,7 +405,7 @@ def _videos_of_manifest(shards: Sequence[Shard]) -> Iterator[StoredVideo]:
     """Yield the videos that should be in some shards of one folder, each with the likely reason why it is not."""
     folder = shards[0].path.parent
     layout = Layout.above(shards[0].path)
-    manifest = layout and layout.manifest(folder.parent.parent.name)
+    manifest = None if layout is None else layout.manifest(folder.parent.parent.name)
     is_training_only = motion_settings(shards[0].path).get("training_videos_only")
     if manifest is None or not manifest.is_file():
         hint = " They hold only training videos." if is_training_only else ""
