@@ -110,7 +110,7 @@ class HeadOptions(Section):
     unless the output is ``auxiliary``."""
     min_support: float = 0.0
     """With ``tolerance``, a training sample counts only if at least this fraction of all samples is that close to it.
-    Use this for a measurement that sometimes fails. It is then ignored if it fails often in the training videos."""
+    Use this for a measurement that is 0 when it fails. It is then ignored if it fails often in the training videos."""
     masked: bool = False
     """With ``tolerance``, the last value of the output is a mask. A sample is checked only if it is 1, but all training
     samples serve as references. The output is ignored unless the mask is 1 in most samples of some class."""

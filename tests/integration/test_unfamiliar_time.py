@@ -10,7 +10,7 @@ import numpy as np
 import pandas as pd
 import pytest
 from arena import NOSE_LENGTH, OBJECT_RADIUS, OBJECTS, draw
-from hypothesis import Phase, example, given, settings
+from hypothesis import HealthCheck, Phase, example, given, settings
 from hypothesis import strategies as st
 from playwright.sync_api import Browser
 from review_page import open_page, press, served
@@ -135,7 +135,7 @@ def disturbed_trials(draw: st.DrawFn) -> Trial:
     return trial._replace(disturbance=disturbance, start=start, end=start + draw(st.integers(3, 25)))
 
 
-@settings(max_examples=10, deadline=None, derandomize=True, phases=[Phase.explicit, Phase.generate])
+@settings(max_examples=10, phases=[Phase.explicit, Phase.generate], suppress_health_check=[HealthCheck.too_slow])
 @given(disturbed_trials())
 @example(Trial(20, objects=(OBJECTS[0], 75 + 20j)))
 @example(Trial(21, disturbance="dark", start=10, end=12))

@@ -63,7 +63,8 @@ def fit_radius(
         groups: The group of each sample, of shape (N,).
         tolerance: The minimum radius. The radius can grow to twice this value if the groups differ from each other.
         min_support: The fraction of the samples that must lie within ``tolerance`` of a reference, as for a core point
-            of DBSCAN. It keeps the failures of a measurement in the training videos from becoming familiar.
+            of DBSCAN. It keeps the failures of a measurement in the training videos from becoming familiar. A sample
+            whose first value is 0 then counts as a failure too.
 
     Returns:
         The detector, or None if ``min_support`` is set and the measurement is too erratic to be checked.
@@ -71,6 +72,8 @@ def fit_radius(
     is_reference = np.ones(len(features), bool)
     if min_support:
         is_reference = (cdist(features, features) <= tolerance).mean(axis=1) >= min_support
+        # If an empty scene could be a reference, the rare visits of a subject would be flagged.
+        is_reference &= features[:, 0] != 0
     references = features[is_reference]
 
     queries = evenly_spaced(np.arange(len(features)), _MAX_QUERIES)

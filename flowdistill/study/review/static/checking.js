@@ -74,9 +74,11 @@ const queue = () => [...openItems("suggestions"), ...openItems("unfamiliar")];
 const uncheckedVideos = () => [...recordings.values()].filter((one) => !one.is_checked).map((one) => one.video);
 
 function describeQueue() {
-  const suggestions = counted(openItems("suggestions").length, "suggestion");
+  const numSuggestions = openItems("suggestions").length;
   const numSpans = openItems("unfamiliar").length;
-  return numSpans ? `${suggestions} and ${counted(numSpans, "unfamiliar span")}` : suggestions;
+  const suggestions = numSuggestions || !numSpans ? [counted(numSuggestions, "suggestion")] : [];
+  const spans = numSpans ? [counted(numSpans, "unfamiliar span")] : [];
+  return [...suggestions, ...spans].join(" and ");
 }
 
 /** Return an interval with its context, within the trial. */
@@ -171,7 +173,7 @@ function drawChoices() {
   const isSpan = isUnfamiliar(current);
   colored(byId("check-label"), current.label).textContent = isSpan ? "unfamiliar video" : current.label;
   byId("check-hint").textContent = isSpan
-    ? "The model cannot score this span. Code it if you can see the subject."
+    ? "The model cannot score this span."
     : "The key of another class relabels the bout.";
   byId("check-reject").firstChild.textContent = isSpan ? "Leave unobserved " : "Reject ";
   byId("check-accept").firstChild.textContent = isSpan ? "Code by hand " : "Accept ";

@@ -105,5 +105,6 @@ def test_failures_of_a_measurement_do_not_become_familiar_and_an_erratic_one_is_
 
     features[::10] = 0
     assert fit_radius(features, groups, tolerance=0.2, min_support=0.2) is None
-    features[::2] = 0
-    assert fit_radius(features, groups, tolerance=0.2, min_support=0.2).references.min() == 0
+    # In a scene that is almost always empty, the visits of a subject must not be flagged.
+    visits = np.arange(200)[:, None] % 40 == 0
+    assert fit_radius(visits.astype(float), groups, tolerance=0.2, min_support=0.2) is None
