@@ -53,8 +53,10 @@ def distill(
 
     Other options are passed on to `flowdistill run`, such as --dry-run, --cores N, --profile slurm and --set KEY=VALUE.
     """
-    from flowdistill.workflow.distill_config import FILE_NAME, TARGET, updated_config, write_config
+    from flowdistill.workflow.distill_config import DATASET, FILE_NAME, TARGET, updated_config, write_config
     from pipeline_lib.config.experiments import is_checkpoint_file
+    from pipeline_lib.datasets.annotation_files import read_listing
+    from pipeline_lib.datasets.schema import TEST
     from pipeline_lib.orchestration.plan import load_plan
 
     if context.args and not context.args[0].startswith("-"):
@@ -69,15 +71,23 @@ def distill(
         "seeds": _numbers("--seeds", seeds, int),
         "two_phase": two_phase,
     }
-    text = updated_config(output, source, videos, {key: value for key, value in options.items() if value is not None})
+    settings = {key: value for key, value in options.items() if value is not None}
+    text = updated_config(output, source, videos, settings)
 
     # A mistaken option must not stay in the file, where it would make the next command fail too.
+    on_cluster = any(word.startswith("--profile") for word in context.args)
     with tempfile.TemporaryDirectory() as scratch:
         draft = write_config(Path(scratch), text)
         try:
-            load_plan(None, [draft], requested=[TARGET])
+            plan = load_plan(None, [draft], requested=[TARGET], on_gpu_cluster=on_cluster)
+            plan.datasets_behind(TARGET)
         except UserError as error:
             raise UserError(str(error).replace(str(draft), str(output / FILE_NAME))) from None
+
+    if ("distillations", DATASET, "subset") not in plan.sources.origins:
+        listing = read_listing(plan.configuration.datasets[DATASET])
+        if any(TEST in video.subsets for video in listing.videos):
+            text = updated_config(output, source, videos, settings | {"subset": TEST})
 
     path = write_config(output, text)
     logger.info(f"The configuration is in {path}.")

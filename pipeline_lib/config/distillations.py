@@ -1,6 +1,6 @@
 """Configuration of the targets ``distill_NAME``, which run D3D's comparison on any classification dataset."""
 
-from typing import Any
+from typing import Any, Literal
 
 from pydantic import Field, NonNegativeFloat, NonNegativeInt, PositiveFloat, PositiveInt, field_validator
 
@@ -76,6 +76,8 @@ class DistillConfig(Section):
     """A key of ``frame_formats``. If null, the preset's."""
     motion: str | None = None
     """The teacher's optical flow, a key of ``motions``. If null, the preset's."""
+    subset: Literal["validation", "test"] = "validation"
+    """The subset on which the models are compared. `flowdistill distill` sets ``test`` if your split has one."""
     protocols: list[str] | None = None
     """The evaluation protocols, keys of ``protocols``. If null, the preset's."""
     objective: dict[str, Any] = {}

@@ -44,11 +44,17 @@ def describe_distillation(reruns: Reruns, dataset: str) -> str:
     origin = [finding.found for finding in findings if finding.check == SPLIT]
     init_from = baseline.start_in_words.removeprefix(IMPORTED)
 
+    evaluated = plan.configuration.protocols[baseline.entry.protocols[0]].subset
+    comparison = f"The models are compared on the {evaluated} subset."
+    if counts.get("test") and evaluated != "test":
+        comparison += f" To use the test subset, set distillations.{dataset}.subset to `test`."
+
     lines = [
         f"Preset: {name} ({preset.description}). Change it with distillations.{dataset}.preset.",
         f"Model:  {baseline.trained.model.name} with `init_from: {init_from}`, "
         f"{recipe.steps:,} steps of {recipe.global_batch_size} clips.",
         " ".join([f"Split:  {videos} videos of {len(summary.classes)} classes{scope}.", *origin]),
+        f"        {comparison}",
         f"Time:   {_time_left(reruns, PREFIX + dataset)}.",
     ]
     return "\n".join([*lines, *preset.notes])

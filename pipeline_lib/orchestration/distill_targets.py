@@ -218,9 +218,16 @@ class _Template:
     def motion(self) -> str:
         return self.settings.motion or self.preset.motion
 
-    @property
+    @cached_property
     def protocols(self) -> list[str]:
-        return self.settings.protocols or self.preset.protocols
+        """The evaluation protocols. For the test subset, a variant of each is added to the configuration."""
+        names = self.settings.protocols or self.preset.protocols
+        if self.settings.subset == "validation":
+            return names
+        for name in names:
+            variant = merged(self._lookup("protocols", name, "protocols"), {"subset": "test"})
+            self.sources.values["protocols"].setdefault(f"{name}_test", variant)
+        return [f"{name}_test" for name in names]
 
     @property
     def label_loss(self) -> dict[str, Any]:

@@ -29,7 +29,7 @@ def folder(media: Path, tmp_path: Path) -> Path:
     for source, path in zip(table["path"], paths, strict=True):
         (tmp_path / path).parent.mkdir(parents=True, exist_ok=True)
         shutil.copy(media / "grid_lips" / source, tmp_path / path)
-    table.assign(path=paths).to_csv(tmp_path / "clips.csv", index=False)
+    table.assign(path=paths, subset=2 * [*4 * ["train"], "test"]).to_csv(tmp_path / "clips.csv", index=False)
     return tmp_path
 
 
@@ -59,7 +59,8 @@ def test_a_table_gives_the_comparison_and_a_second_weight_trains_only_a_student(
     text = distill(folder, *words, "--preset", "small")
     first = weights_files(folder)
     assert set(first) == {"teacher", "baseline", "d3d_distill_weight_1"}
-    assert "8 train" in text and "flowdistill fit" in text and "distill_mine_two_stream" in text
+    assert "2 test" in text and "flowdistill fit" in text and "distill_mine_two_stream" in text
+    assert (folder / "run/output/evaluations/distill_mine_baseline/1-0/twelve_views_test/metrics.json").is_file()
     assert (folder / "run/output/report/distill_mine.html").is_file()
 
     text = distill(folder, *words, "--distill-weight", "1,10")

@@ -79,6 +79,13 @@ def test_every_kind_of_model_gets_clips_that_suit_it_and_its_teacher(plan_with, 
         )
 
 
+def test_every_model_can_be_compared_on_the_test_subset(plan_with):
+    plan = plan_with({"preset": "small", "two_phase": True, "subset": "test"})
+    replicates = plan.replicates(*plan.experiments_of(TARGET))
+    protocols = [plan.configuration.protocols[name] for replicate in replicates for name in replicate.entry.protocols]
+    assert [protocol.subset for protocol in protocols] == 5 * ["test"]
+
+
 def test_the_gpu_preset_starts_both_streams_from_kinetics(plan_with):
     starts = {identity["init_from"] for identity in identities(plan_with({"preset": "gpu"})).values()}
     assert starts == {"imported/torchvision/r2plus1d_18"}
