@@ -73,8 +73,8 @@ def incompatibilities(model: ModelConfig, modality: str, source: ModelConfig, so
     """
     options = model.parsed_options
     source_options = source.parsed_options
-    # The first convolution can be converted between RGB and flow, unless the model has another stem for each.
-    can_convert = not options.takes_pairs and "rgb+flow" not in (modality, source_modality)
+    # Between RGB and flow, the first convolution is converted, or a stem for frame pairs is left out.
+    can_convert = "rgb+flow" not in (modality, source_modality)
     if type(options) is not type(source_options) and options.inner_backbone:
         options, modality = options.inner_backbone
         can_convert = False

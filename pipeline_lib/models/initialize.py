@@ -7,6 +7,7 @@ from pathlib import Path
 from torch import Tensor, nn
 
 from pipeline_lib.config.inference import InferenceConfig
+from pipeline_lib.config.registry import CHANNELS
 from pipeline_lib.models.base import VideoNetwork
 from pipeline_lib.models.inflate import convert_stem, inflate, is_video_only
 from pipeline_lib.models.io import load_weights
@@ -78,6 +79,9 @@ def transferable_tensors(
     if is_image:
         assert isinstance(network, VideoNetwork)
         tensors = inflate(tensors, network)
+    elif _has_other_stem(config, network):
+        added_parts = ("stages.stem.", "input_scale", "input_shift")
+        tensors = {name: tensor for name, tensor in tensors.items() if not name.startswith(added_parts)}
     elif isinstance(network, VideoNetwork) and "input_scale" not in added_parts:
         tensors = convert_stem(tensors, network)
 
@@ -103,6 +107,13 @@ def transferable_tensors(
             f"classes may differ.\n{problem}"
         )
     return {name: tensors[name] for name in shared if name not in mismatched}
+
+
+def _has_other_stem(config: InferenceConfig | None, network: nn.Module) -> bool:
+    """Return whether the weights and the model are a network of frame pairs and its counterpart for flow."""
+    if config is None or not isinstance(network, VideoNetwork) or not config.model.parsed_options.takes_pairs:
+        return False
+    return CHANNELS.get(config.modality) != network.input.channels
 
 
 def describe_mismatch(

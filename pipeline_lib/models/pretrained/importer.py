@@ -217,10 +217,14 @@ def _flatten(checkpoint: Any) -> dict[str, Tensor]:
 
 
 def _without_wrappers(tensors: dict[str, Tensor]) -> dict[str, Tensor]:
-    """Strip the prefixes that all keys share. They can be nested, e.g. a compiled model inside a Lightning module."""
+    """Unwrap the model that holds most of the tensors. A wrapper's own tensors, such as a loss's, are dropped.
+
+    Wrappers can be nested, e.g. a compiled model inside a Lightning module.
+    """
     for prefix in WRAPPERS:
-        if tensors and all(name.startswith(prefix) for name in tensors):
-            return _without_wrappers({name.removeprefix(prefix): tensor for name, tensor in tensors.items()})
+        wrapped = {name.removeprefix(prefix): tensor for name, tensor in tensors.items() if name.startswith(prefix)}
+        if 2 * len(wrapped) > len(tensors):
+            return _without_wrappers(wrapped)
     return tensors
 
 
@@ -458,7 +462,6 @@ def convert_file(file: Path, model: ModelConfig) -> tuple[dict[str, Tensor], Inf
     Raises:
         UserError: If the file is unreadable, or with a list of the tensors that do not fit the model.
     """
-    check_digest(file)
     tensors = read_checkpoint(file)
     try:
         if file.suffix == ".safetensors" and "format_version" in read_metadata(file):
@@ -490,6 +493,12 @@ def _convert_state_dict(tensors: Mapping[str, Tensor], model: ModelConfig) -> tu
         return state, InferenceConfig(model=model, modality="flow" if in_channels == 2 else "rgb")
     if is_image:
         return convert(source, tensors)
+
+    # Fine-tuning often replaces the classifier by other layers, such as dropout and a linear layer.
+    new_names = {name: next(iter(rename({name: tensors[name]}, source.name_map)[0]), "") for name in tensors}
+    head = {name for name, new_name in new_names.items() if new_name.startswith("head.")}
+    if not {new_names[name] for name in head} <= network.state_dict().keys():
+        tensors = {name: tensor for name, tensor in tensors.items() if name not in head}
     return convert(replace(source, modality=None), tensors, model=model.name, options=model.options)
 
 

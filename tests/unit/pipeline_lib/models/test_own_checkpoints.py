@@ -42,6 +42,17 @@ def test_the_flow_stream_responds_to_uniform_input_as_the_rgb_stream_does_to_gra
     torch.testing.assert_close(features, expected, rtol=1e-3, atol=1e-3)
 
 
+def test_a_network_of_frame_pairs_passes_on_everything_but_its_stem(tmp_path: Path) -> None:
+    model = ModelConfig(name="motion_net_small")
+    source = build_model(model, 3, 3).state_dict()
+    torch.save(source, tmp_path / "own.pt")
+    import_file(tmp_path / "own.pt", tmp_path / "own.safetensors", model)
+
+    flow = build_model(model, 3, 2)
+    initialize(flow, tmp_path / "own.safetensors")
+    assert all(flow.state_dict()[name].equal(source[name]) for name in source if name.startswith("stages.block"))
+
+
 def test_a_checkpoint_that_does_not_fit_is_refused_with_its_tensors(tmp_path: Path) -> None:
     state = build_model(NARROW, 5, 3).state_dict()
     missing, misshaped, *_ = (name for name in state if name.startswith("stages.conv3_x") and "conv.weight" in name)
@@ -68,8 +79,10 @@ def test_weights_of_this_library_are_checked_against_the_model_too(tmp_path: Pat
 @pytest.mark.parametrize("name", ["r2plus1d_18", "mc3_18"])
 def test_a_torchvision_checkpoint_gives_torchvisions_features(name: str, tmp_path: Path) -> None:
     theirs = torchvision.models.get_model(name, num_classes=7).eval()
-    torch.save(nn.DataParallel(theirs).state_dict(), tmp_path / "finetuned.pth")
-    ours = started_from(tmp_path / "finetuned.pth", ModelConfig(name=f"torchvision/{name}"), 3)
+    theirs.fc = nn.Sequential(nn.Dropout(), theirs.fc)
+    wrapper = nn.ModuleDict({"model": nn.DataParallel(theirs), "criterion": nn.CrossEntropyLoss(torch.ones(7))})
+    torch.save(wrapper.state_dict(), tmp_path / "finetuned-20240115.pth")
+    ours = started_from(tmp_path / "finetuned-20240115.pth", ModelConfig(name=f"torchvision/{name}"), 3)
 
     clip = torch.rand(1, 3, 4, 32, 32)
     mean, std = torch.tensor(TORCHVISION_VIDEO)[..., None, None, None]
