@@ -94,12 +94,15 @@ def _existing_text(path: Path) -> str | None:
 
 
 def _set_output(document: dict[str, Any], folder: Path) -> None:
-    """Set the output folder of a new configuration, or of one that has been moved together with its results."""
-    default = folder / "output"
+    """Set the output folder of a new configuration, or of one that has been moved or copied with its folder."""
     configured = document.get("output")
-    has_moved = configured is not None and default.is_dir() and not Path(configured).expanduser().parent.exists()
-    if configured is None or has_moved:
-        document["output"] = str(default)
+    if configured is not None:
+        parent = Path(configured).expanduser().resolve().parent
+        has_moved = (folder / "output").is_dir() and not parent.exists()
+        is_copy = parent != folder and (parent / FILE_NAME).is_file()
+        if not has_moved and not is_copy:
+            return
+    document["output"] = str(folder / "output")
 
 
 def _set_source(dataset: CommentedMap, source: Path, video_folder: Path | None) -> None:
@@ -108,9 +111,12 @@ def _set_source(dataset: CommentedMap, source: Path, video_folder: Path | None) 
     is_table = dataset.get("format") == "table"
     listed = (annotations.values() if is_table else dataset.get("videos")) or ()
     if not any(Path(str(path)).expanduser().resolve() == source for path in listed):
+        table_folders = [str(Path(str(path)).parent) for path in annotations.values()]
+        keeps_videos = is_table and source.is_file() and not set(dataset.get("videos") or ()) <= set(table_folders)
         dataset.pop("annotations", None)
         dataset["format"] = "table" if source.is_file() else "folder"
-        dataset["videos"] = _inline([str(source.parent if source.is_file() else source)])
+        if not keeps_videos:
+            dataset["videos"] = _inline([str(source.parent if source.is_file() else source)])
         if source.is_file():
             dataset.insert(1, "annotations", _inline({"all": str(source)}))
     if video_folder is not None:

@@ -1,5 +1,6 @@
 """Test that ``flowdistill distill`` changes only what its options name in an existing configuration."""
 
+import shutil
 from pathlib import Path
 
 import pytest
@@ -40,6 +41,16 @@ def test_the_file_follows_moved_videos_and_a_moved_folder(table: Path, tmp_path:
     dataset = config["datasets"]["mine"]
     assert config["output"] == str(moved / "output")
     assert (dataset["format"], dataset["videos"], dataset.get("annotations")) == ("folder", [str(table.parent)], None)
+
+
+def test_a_copy_gets_its_own_results_and_a_renamed_table_keeps_its_videos(table: Path, tmp_path: Path) -> None:
+    folder = tmp_path / "run"
+    write_config(folder, updated_config(folder, table, tmp_path / "videos", {}))
+    copy = shutil.copytree(folder, tmp_path / "copy")
+
+    config = yaml.safe_load(updated_config(copy, table.rename(table.with_name("new.csv")), None, {}))
+    assert config["output"] == str(copy / "output")
+    assert config["datasets"]["mine"]["videos"] == [str(tmp_path / "videos")]
 
 
 def test_another_configuration_is_never_overwritten(table: Path, tmp_path: Path) -> None:
