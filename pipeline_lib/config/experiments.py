@@ -210,7 +210,7 @@ def inherit(parent: dict[str, Any], child: dict[str, Any]) -> dict[str, Any]:
     # A length in steps and a length in epochs replace each other.
     lengths = child.get("overrides")
     if isinstance(lengths, dict) and isinstance(values["overrides"], dict):
-        for key, replaced in (("steps", ("epochs", "min_steps")), ("epochs", ("steps",))):
+        for key, replaced in (("steps", ("epochs", "min_steps")), ("epochs", ("steps", "min_steps"))):
             if lengths.get(key) is not None:
                 for name in set(replaced) - set(lengths):
                     values["overrides"].pop(name, None)

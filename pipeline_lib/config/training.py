@@ -240,7 +240,8 @@ class Recipe(Section):
     epochs: PositiveFloat | None = Field(default=None, allow_inf_nan=False)
     """Number of passes over the training videos, with one clip from each. Set either this or ``steps``."""
     min_steps: NonNegativeInt = Field(default=0, exclude_if=lambda steps: not steps)
-    """With ``epochs``: the smallest number of steps. On a small dataset, the whole schedule is stretched to it."""
+    """With ``epochs``: the smallest number of steps. On a small dataset, the whole schedule is stretched to it. An
+    override of ``epochs`` resets it to 0."""
     global_batch_size: PositiveInt
     """Clips per optimizer step over all devices."""
     micro_batch_size: PositiveInt | None = None
@@ -345,9 +346,7 @@ class Recipe(Section):
 
     def with_overrides(self, overrides: dict[str, Any]) -> dict[str, Any]:
         """Return the values with ``overrides`` merged in, where ``steps`` and ``epochs`` replace each other."""
-        length: dict[str, Any] = {"steps": None, "epochs": None} if overrides.keys() & {"steps", "epochs"} else {}
-        if overrides.get("steps") is not None:
-            length["min_steps"] = 0
+        length = {"steps": None, "epochs": None, "min_steps": 0} if overrides.keys() & {"steps", "epochs"} else {}
         values: dict[str, Any] = merged(self.model_dump(mode="json") | self.runtime_options | length, overrides)
         return values
 

@@ -180,6 +180,11 @@ class _Template:
     def settings(self) -> DistillConfig:
         values = self.sources.values["distillations"].get(self.dataset) or {}
         settings = self._parsed(DistillConfig, values, "distillations", self.dataset)
+        source = SOURCES.get(settings.init_from or "")
+        if settings.model is None and source is not None and not source.two_dimensional:
+            # Published video weights fit only their own network.
+            return settings.model_copy(update={"model": ModelConfig(name=source.model, options=source.options or {})})
+
         model = settings.model
         if model is not None:
             if model.name not in NETWORKS:
@@ -273,7 +278,7 @@ class _Template:
         return self.preset.frame_format if self.recipe.sampling.crop <= stored_side else self.preset.large_frame_format
 
     def _initial_weights(self, model: ModelConfig) -> str:
-        if self.settings.init_from is not None and model == self.model:
+        if self.settings.init_from is not None and (model == self.model or self.settings.init_from == RANDOM):
             return self.settings.init_from
         if self.preset.pretrained and model.name in SOURCES:
             return model.name

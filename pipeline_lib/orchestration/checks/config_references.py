@@ -177,7 +177,14 @@ def _entry_problems(config: Config, names: Iterable[str], compatibility: bool) -
 
 
 def _raise(problems: Iterable[tuple[str, str]], sources: Sources) -> None:
-    messages = [f"{sources.origin(tuple(key.split('.')))}: {key}: {text}" for key, text in problems]
+    messages = []
+    for key, text in problems:
+        parts = key.split(".")
+        origin = sources.origin(tuple(parts))
+        # The experiments of a sweep cannot be edited, but the sweep can.
+        if parts[0] == "experiments" and parts[1] in sources.sweep_points:
+            parts[1] = sources.sweep_points[parts[1]].sweep
+        messages.append(f"{origin}: {'.'.join(parts)}: {text}")
     if messages:
         raise combine_errors(messages)
 

@@ -52,6 +52,9 @@ def test_a_dataset_needs_no_settings_to_get_the_papers_comparison(plan_with):
 @pytest.mark.parametrize("overrides", [{}, {"epochs": 7}, {"steps": 1000}, {"epochs": 500, "min_steps": 0}])
 def test_the_students_get_as_many_steps_as_the_baseline(plan_with, preset, overrides):
     plan = plan_with({"preset": preset, "two_phase": True, "overrides": overrides})
+    if "epochs" in overrides:
+        batch_size = plan.replicate(f"{TARGET}_baseline").recipe.global_batch_size
+        assert steps(plan, "baseline", batch_size) == overrides["epochs"]
     for num_videos in (20, 250, 9537):
         baseline = steps(plan, "baseline", num_videos)
         assert steps(plan, "d3d_distill_weight_1", num_videos) == baseline
@@ -127,6 +130,7 @@ def test_one_experiment_can_be_changed_like_any_other(plan_with):
         ("distillations.mine.objective.class_weight=true", r"distillations\.mine\.objective\.class_weight"),
         ("distillations.mine.overrides.epoch=3", r"distillations\.mine\.overrides\.epoch"),
         ("distillations.ava.preset=gpu", r"distillations\.ava.*boxes"),
+        ("experiments.distill_mine_teacher.overrides.sampling.num_frames=32", r"distill_mine_d3d\.overrides\.sampling"),
         ("experiments.distill_mine_teachr.seeds=[1]", r"distill_mine_teacher"),
         ("experiments.distill_mine_d3d.objective.distill_weight=3", r"distillations\.mine\.distill_weight"),
     ],
