@@ -128,6 +128,7 @@ CASES = {
     "embed-shard": Case("--help", prints="--threads"),
     "infer-shard": Case("--help", prints="--threads"),
     "fit": Case("{media}/train.csv -o mine --backbone none --folds 2 --dry-run", SYNTHETIC, "mine/config.yaml"),
+    "distill": Case("{media}/train.csv -o d3d --preset small --dry-run", prints="train_teacher"),
     "run": Case(f"rgb {CONFIG} --dry-run --config output=dry", prints="train_baseline"),
     "doctor": Case("--seconds 0", prints="ffmpeg"),
     "estimate": Case(f"rgb {CONFIG}", prints="train"),
@@ -170,8 +171,9 @@ CASES = {
     "schema": Case("", prints="schemas"),
 }
 # The list has the README's commands, and the download commands, which install signal handlers.
-ISOLATED_COMMANDS = {"fit", "review", "predict", "export", "run", "job download", "data download"}
+ISOLATED_COMMANDS = {"distill", "fit", "review", "predict", "export", "run", "job download", "data download"}
 SLOW_COMMANDS = {
+    "distill",
     *("doctor", "weights import", "job import-weights"),
     *("visualize predicted-flow", "visualize plot", "visualize weights"),
     # Other fast tests run these, in test_reruns.py, test_golden_outputs.py and test_results_command.py.

@@ -132,7 +132,7 @@ def test_videos_are_ranked_by_their_best_and_worst_keyframes(tmp_path: Path) -> 
 def test_the_ava_export_has_every_class_of_every_box_unless_limited(tmp_path: Path) -> None:
     classes = [f"c{number}" for number in range(8)]
     (tmp_path / "actions.pbtxt").write_text(
-        "".join(f'item {{ name: "{one}" id: {n} }}\n' for n, one in enumerate(classes))
+        "".join(f'item {{ name: "{one}" id: {n} }}\n' for n, one in enumerate(classes, 1))
     )
     times, corners = np.zeros(1), np.array([LEFT])
     truth = Boxes(np.zeros(1, np.int32), corners, np.zeros(1, np.int32), np.ones(1))

@@ -22,7 +22,7 @@ def rate(recipe: Recipe, step: int) -> float:
 
 @pytest.mark.parametrize("name", TRAINING)
 def test_every_recipe_runs_on_any_number_of_devices_and_can_be_scaled_down(name):
-    recipe = load(name)
+    recipe = load(name).in_steps(num_videos=1000)
     for world_size in (1, 2, 3, 8):
         plan = plan_batches(recipe, world_size, recipe.sync_bn)
         assert sum(part.num_clips for parts in plan.parts for part in parts if part.counts) == recipe.global_batch_size
@@ -36,7 +36,7 @@ def test_every_recipe_runs_on_any_number_of_devices_and_can_be_scaled_down(name)
 
 @pytest.mark.parametrize("name", TRAINING)
 def test_a_trial_recipe_with_few_steps_is_valid_in_a_job(name):
-    recipe = load(name)
+    recipe = load(name).in_steps(num_videos=1000)
     for steps in (1, 2, 3, 4, 8, 40):
         short = recipe.downscaled(min(1.0, steps / recipe.steps))
         assert Recipe.model_validate(short.model_dump()).steps == steps
