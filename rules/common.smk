@@ -16,6 +16,7 @@ from pipeline_lib.orchestration.jobs import STAGE_RULES, UnknownArtifactError
 from pipeline_lib.orchestration.rule_files import rule_names
 from pipeline_lib.orchestration.runtime.lifecycle import exit_on_user_error
 from pipeline_lib.orchestration.reruns import Reruns
+from pipeline_lib.stages import extract_motion, propose
 from pipeline_lib.utils.errors import UserError, nearest
 
 FLAGS = INVOCATION.flags
@@ -32,6 +33,14 @@ def one_of(names):
 def none_of(names):
     """Build a wildcard constraint that excludes these names. This compiles faster than listing all allowed names."""
     return rf"(?!(?:{one_of(names)})/)\w+"
+
+
+def motions_of(rule_name):
+    return one_of(name for name in CONFIG.motions if extract_motion.rule_of(CONFIG, name) == rule_name)
+
+
+def proposals_of(rule_name):
+    return one_of(name for name in CONFIG.proposals if propose.rule_of(CONFIG, name) == rule_name)
 
 
 wildcard_constraints:

@@ -1,15 +1,5 @@
 """Prepare the data: validate the videos, extract their frames, and compute optical flow and person boxes."""
 
-from pipeline_lib.stages import extract_motion, propose
-
-
-def motions_of(rule_name):
-    return one_of(name for name in CONFIG.motions if extract_motion.rule_of(CONFIG, name) == rule_name)
-
-
-def proposals_of(rule_name):
-    return one_of(name for name in CONFIG.proposals if propose.rule_of(CONFIG, name) == rule_name)
-
 
 # This rule runs whenever it is requested, and fetches only what is missing. It has no cache key, because a code edit
 # should never download the videos again.

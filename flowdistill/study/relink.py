@@ -565,9 +565,9 @@ def _move_codings(store: CodingStore, plan: RelinkPlan, known: Mapping[str, Know
             store.archive([record])
             changes[record.key] = None
         elif link:
-            new = link.new
+            target = link.new
             video = CodedVideo(
-                name=_relative(link.path, folder), content=new.content, seconds=new.seconds, size=new.size
+                name=_relative(link.path, folder), content=target.content, seconds=target.seconds, size=target.size
             )
             if not has_same_length(record.video.seconds, video.seconds):
                 # The marks beyond the new end are cut off.
