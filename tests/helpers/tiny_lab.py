@@ -44,10 +44,10 @@ class Lab:
         self.folder = folder
         (folder / "videos").mkdir()
         for seed, name in enumerate([*ROWS, "new"]):
-            self.film(name, seed)
+            self.render_video(name, seed)
         self.write_list(ROWS)
 
-    def film(self, name: str, seed: int) -> None:
+    def render_video(self, name: str, seed: int) -> None:
         texture = np.random.default_rng(seed).integers(0, 256, (48, 32), np.uint8)
         frames = [b"FRAME\n" + np.roll(texture, shift, axis=1).tobytes() for shift in range(10)]
         header = b"YUV4MPEG2 W32 H32 F25:1 Ip A1:1 C420jpeg\n"

@@ -64,7 +64,7 @@ def choreograph(trial: Trial) -> list[tuple[complex, float, str]]:
     return poses[: trial.seconds * FPS]
 
 
-def film(path: Path, trial: Trial) -> pd.DataFrame:
+def render_video(path: Path, trial: Trial) -> pd.DataFrame:
     """Write the video of a trial, and return its true bouts."""
     poses = choreograph(trial)
     noise = np.random.default_rng(trial.seed).integers(0, 6, (7, 120, 160, 1), np.uint8)
@@ -87,11 +87,12 @@ def study(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Fit on six coded trials. In two trials that nobody has coded, the light fails, and the mouse is hidden."""
     folder = tmp_path_factory.mktemp("unfamiliar")
     events = [
-        film(folder / f"{name}.mp4", Trial(seed)).assign(path=f"{name}.mp4") for seed, name in enumerate("abcdef")
+        render_video(folder / f"{name}.mp4", Trial(seed)).assign(path=f"{name}.mp4")
+        for seed, name in enumerate("abcdef")
     ]
     pd.concat(events).to_csv(folder / "events.csv", index=False)
-    film(folder / "dark.mp4", Trial(6, 20, disturbance="dark", start=12, end=20))
-    film(folder / "hidden.mp4", Trial(7, 20, disturbance="hidden", start=12, end=20))
+    render_video(folder / "dark.mp4", Trial(6, 20, disturbance="dark", start=12, end=20))
+    render_video(folder / "hidden.mp4", Trial(7, 20, disturbance="hidden", start=12, end=20))
 
     names = [*"abcdef", "dark", "hidden"]
     pd.DataFrame({"file": [f"{name}.mp4" for name in names], "subject": names}).to_csv(
@@ -103,7 +104,7 @@ def study(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 def score(study: Path, trial: Trial) -> tuple[pd.DataFrame, str]:
     """Return the table of a new trial with the column ``true_seconds``, and the warnings."""
-    bouts = film(study / "new.mp4", trial)
+    bouts = render_video(study / "new.mp4", trial)
     model = flowdistill.load_model(study / "run")
     results = flowdistill.StudyResults.from_timelines([model.timeline(study / "new.mp4")], model)
     table = results.table().set_index("label")

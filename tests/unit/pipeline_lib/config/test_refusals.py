@@ -261,9 +261,9 @@ MISTAKES: list[tuple[dict[str, Any], str, tuple[str, ...]]] = [
         ("modist_r18", "s3dg_slim"),
     ),
     (
-        one("d3d_demo_transfer", init_from="teacher_demo"),
+        one("d3d_demo_transfer", init_from="teacher_demo", recipe="public"),
         "experiments.d3d_demo_transfer.init_from",
-        ("flow", "rgb"),
+        ("flow", "0 steps"),
     ),
     # requirements of objectives
     (one("modist_demo", motion=None), "experiments.modist_demo.motion", ("`modist`",)),
@@ -351,9 +351,9 @@ MISTAKES: list[tuple[dict[str, Any], str, tuple[str, ...]]] = [
     ),
     (one("d3d_demo_boxes", modality="rgb+flow"), "experiments.d3d_demo_boxes.motion", ()),
     (
-        one("d3d_demo_boxes", modality="rgb+flow", motion="tvl1_small", flow_init_from="baseline_demo"),
+        one("d3d_demo_boxes", modality="rgb+flow", motion="tvl1_small", flow_init_from="modist_demo"),
         "experiments.d3d_demo_boxes.flow_init_from",
-        ("rgb", "flow"),
+        ("modist_r18", "s3dg_slim"),
     ),
     (
         one("s3dg_own_boxes_jhmdb", flow_init_from=None),

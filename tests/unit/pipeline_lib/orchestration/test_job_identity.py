@@ -67,7 +67,7 @@ def test_flow_that_is_rounded_differently_keeps_a_finished_training(lab: Lab, mo
     assert replicate.weights.read_bytes() == weights
 
     # The training does follow its own videos, and flow that is recomputed on purpose.
-    lab.film("train0", seed=100)
+    lab.render_video("train0", seed=100)
     assert name in update(plan, replicate.weights)
     assert replicate.weights.read_bytes() != weights
     weights = replicate.weights.read_bytes()

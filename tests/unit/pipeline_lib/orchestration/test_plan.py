@@ -158,7 +158,7 @@ def test_a_stage_setting_affects_only_that_stage(planned: Any, overlay: dict[str
 def test_the_trial_factor_shrinks_every_recipe_in_proportion(planned: Any) -> None:
     full, trial = planned(), planned(changes={"debug_scale": 0.01})
     for name in trained_names(full):
-        whole, part = (plan.replicates(name)[0].recipe for plan in (full, trial))
+        whole, part = (plan.replicates(name)[0].recipe.in_steps(num_videos=1600) for plan in (full, trial))
         assert part.steps == (max(1, round(whole.steps * 0.01)) if whole.steps else 0)
         assert part.schedule.milestones == [max(1, round(step * 0.01)) for step in whole.schedule.milestones]
         assert min(MIN_BATCH_SIZE, whole.global_batch_size) <= part.global_batch_size
@@ -380,7 +380,7 @@ def test_a_training_job_declares_the_subsets_and_shards_that_it_reads(
     kinds = {}
     for replicate in plan.replicates(*trained_names(plan)):
         one, recipe = replicate.trained, replicate.recipe
-        kinds[one.objective.name, one.modality, recipe.val_every, one.train_fraction, recipe.steps > 0] = replicate
+        kinds[one.objective.name, one.modality, recipe.val_every, one.train_fraction, recipe.steps != 0] = replicate
     for replicate in kinds.values():
         read.clear()
         with suppress(UserError):
