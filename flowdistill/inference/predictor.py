@@ -180,7 +180,8 @@ class Predictor:
         for timeline in timelines:
             if timeline.missing:
                 logger.warning(f"{timeline.name}: {describe_missing(timeline.missing)}")
-            if spans := timeline.unfamiliar_spans:
+            spans = timeline.unfamiliar_spans
+            if spans:
                 duration = f"{total_seconds(spans):.0f} of {timeline.seconds - timeline.start:.0f} s"
                 logger.warning(
                     f"{timeline.name}: {duration} are unlike the training videos ({list_spans(spans)}), and are marked "

@@ -77,7 +77,8 @@ class MergeReport:
 
 def _align_classes(codings: Codings, other: CodingStore, report: MergeReport) -> dict[str, str]:
     """Repeat the other copy's renames in this copy, and return this copy's renames that the other one lacks."""
-    ours, theirs = codings.store.settings, other.settings
+    ours = codings.store.settings
+    theirs = other.settings
     their_classes = {*theirs.styles, *(label for record in other.video_records for label in record.used_classes)}
     # If both copies have made a rename, a class that has the former name now is a new one.
     our_renames, their_renames = ours.former_names.items(), theirs.former_names.items()

@@ -255,7 +255,8 @@ class _Search:
 
     def _image_problem(self, link: Link, is_chosen: bool) -> str:
         """Explain why the images of a file do not allow a link, or return an empty string if they do."""
-        path, file = link.old_path, link.path
+        path = link.old_path
+        file = link.path
         if link.is_copy:
             return ""
         # The labels in the user's files belong to a path, and the codings stay with their own images.
@@ -549,7 +550,8 @@ def _move_codings(store: CodingStore, plan: RelinkPlan, known: Mapping[str, Know
     links = defaultdict(list)
     copies = []
     for planned in plan.links:
-        old, new = planned.old.content, planned.new.content
+        old = planned.old.content
+        new = planned.new.content
         if old == new or (planned.is_copy and old not in remaining):
             links[old].append(planned)
             copies += [(old, new)] if old != new else []

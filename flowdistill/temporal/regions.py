@@ -45,7 +45,8 @@ class Region(NamedTuple):
         """Move the region from a frame of one width and height to another. It stays as it is if either is unknown."""
         if not size or not new_size or size == new_size:
             return self
-        x, y = new_size[0] / size[0], new_size[1] / size[1]
+        x = new_size[0] / size[0]
+        y = new_size[1] / size[1]
         width, height = max(int(self.width * x), 1), max(int(self.height * y), 1)
         return Region(self.name, int(self.left * x), int(self.top * y), width, height)
 

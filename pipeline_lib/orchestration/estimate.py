@@ -272,7 +272,8 @@ def _extraction(
     frames = size.videos * length
     hours = frames * scale / FRAMES_PER_CORE / 3600
     basis = f"{frames:,.0f} frames"
-    if seconds := _assumed_seconds(plan, dataset):
+    seconds = _assumed_seconds(plan, dataset)
+    if seconds:
         basis += f", assuming {seconds:g} s per video"
     stages = [StageCost("frames", label, shards, frames * gigabytes_per_image, hours, 0.0, basis, "extract_frames")]
 

@@ -113,7 +113,8 @@ class Jobs:
         """Return the name of the job that writes a file."""
         key = str(self.layout.key(path))
         for rule in self.rules.values():
-            if (wildcards := rule.match(key)) is not None:
+            wildcards = rule.match(key)
+            if wildcards is not None:
                 return rule.outputs[0].format(**wildcards)
         # Some results come with further files, such as the synthetic videos or the TensorBoard logs.
         return str(self.layout.key(self.layout.provenance_file(path) or path))

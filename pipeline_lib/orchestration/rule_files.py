@@ -42,7 +42,8 @@ class StageRule:
     def match(self, path: str) -> dict[str, str] | None:
         """Return the wildcards with which this rule writes a path below the output root, or None if it does not."""
         for expression in self._expressions:
-            if match := expression.fullmatch(path):
+            match = expression.fullmatch(path)
+            if match:
                 return match.groupdict()
         return None
 

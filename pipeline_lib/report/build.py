@@ -93,7 +93,8 @@ def _score_tile(results: Sequence[Result], names_protocol: bool) -> SummaryTile:
 
 def _sweep_differences(entries: Sequence[Comparison]) -> str:
     """List the difference and its CI for each value of a sweep."""
-    first, second = entries[0].first, entries[0].second
+    first = entries[0].first
+    second = entries[0].second
     names = [result.family for result in (first, second)]
     if first.family == second.family:
         names[1] = swept_label(second.experiment.swept)

@@ -126,7 +126,8 @@ def fit_detectors(
                 values, mask = values[:, :-1], values[:, -1]
                 if not _covers_a_class(mask, model.targets.classes_of(model.targets.states[rows])):
                     continue
-            if neighbors := fit_radius(values, groups, head.tolerance, head.min_support):
+            neighbors = fit_radius(values, groups, head.tolerance, head.min_support)
+            if neighbors:
                 detectors[feature] = neighbors
         elif head.familiarity and is_used and not has_detector:
             detectors[feature] = fit_neighbors(source.features(name, model.targets.ids, rows), groups)

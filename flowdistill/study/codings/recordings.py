@@ -197,7 +197,9 @@ class RecordingCodings(Codings):
             for index, region_index in pair_regions([record.area for record in group], regions).items():
                 attached[file, regions[region_index]][coder] = group[index]
                 used.add(group[index].key)
-        self._attached, self._used, self._attached_records = attached, used, records
+        self._attached = attached
+        self._used = used
+        self._attached_records = records
 
     def _part_records(self, part: Part) -> dict[str, CodingRecord]:
         """Return the record of each coder, in lowercase, for the file and region of a part."""

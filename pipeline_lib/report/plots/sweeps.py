@@ -44,7 +44,8 @@ def _error_bar(result: Result) -> tuple[float, float]:
     if spread is None:
         low, high = result.interval(column.name) or (mean, mean)
     else:
-        low, high = mean - spread, mean + spread
+        low = mean - spread
+        high = mean + spread
     return column.factor * max(0, mean - low), column.factor * max(0, high - mean)
 
 
