@@ -329,7 +329,7 @@ def test_the_workflow_can_be_imported_as_a_module(project: Project, repository: 
 UNSUPPORTED = [
     ["--list-untracked"],
     ["--archive", "all.tar"],
-    ["--report-after-run"],
+    ["--report-after-run", "--report", "run.html"],
     ["--until", STUDENT],
     ["--groups", "extract_frames=shard", "extract_motion=shard"],
 ]
