@@ -86,4 +86,5 @@ def test_the_gpu_preset_runs_as_a_trial_from_a_checkpoint_file(folder: Path, mon
         replicate = folder / "run/output_trial/experiments" / f"distill_mine_{name}" / "1-0"
         trained = load_weights(replicate / "weights.safetensors")[0]["stages.conv1.spatial.conv.weight"]
         torch.testing.assert_close(trained, initial, rtol=0, atol=1e-3)
-        assert json.loads((replicate / "weights.safetensors.run.json").read_text())["device"].startswith("cuda")
+        sidecar = json.loads((replicate / "weights.safetensors.run.json").read_text())
+        assert sidecar["figures"]["device"] == "cuda:0"
