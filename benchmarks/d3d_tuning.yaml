@@ -33,7 +33,7 @@ experiments:
     modality: rgb
     motion: null
     overrides: {val_every: 0}
-    sweep: {overrides.schedule.lr: [0.006, 0.012]}
+    sweep: {overrides.schedule.lr: [0.003, 0.006, 0.012]}
   tuning_d3d:
     extends: tuning_baseline
     description: D3D on logits
@@ -41,6 +41,10 @@ experiments:
     teacher: tuning_teacher
     objective: {name: distillation, label_smoothing: 0.1}
     sweep: {overrides.schedule.lr: [0.006, 0.012]}
+  tuning_d3d_weight:
+    extends: tuning_d3d
+    description: D3D on logits, with a larger weight than the paper's
+    sweep: {objective.distill_weight: [10, 100]}
   tuning_stem:
     extends: tuning_d3d
     description: Phase 1 of two-phase distillation
@@ -55,4 +59,11 @@ experiments:
     overrides: {epochs: 60, min_steps: 0}
     sweep: {overrides.schedule.lr: [0.002, 0.006]}
 
-select: [tuning_teacher, tuning_teacher_jitter, tuning_teacher_squeezed, tuning_baseline, tuning_d3d, tuning_two_phase]
+select:
+  - tuning_teacher
+  - tuning_teacher_jitter
+  - tuning_teacher_squeezed
+  - tuning_baseline
+  - tuning_d3d
+  - tuning_d3d_weight
+  - tuning_two_phase
