@@ -26,7 +26,7 @@ def _squared_length(vectors: Tensor) -> Tensor:
     return vectors[:, :1].square() + vectors[:, 1:].square()
 
 
-def _histogram(vectors: Tensor, floor: float) -> Tensor:
+def direction_histograms(vectors: Tensor, floor: float) -> Tensor:
     """Pool vectors (N, 2, H, W) into soft histograms of directions (N, 8, H / 4, W / 4).
 
     A vector counts with the square root of its length if that is above ``floor``, and linearly below.
@@ -43,10 +43,10 @@ def flow_histograms(flow: Tensor) -> Tensor:
     """Map flow (N, 2, H, W) in pixels to its HOF, MBHx and MBHy in cells of 8 px, (N, 24, H / 8, W / 8)."""
     flow = F.avg_pool2d(flow, 2)
     dy, dx = torch.gradient(flow, dim=(2, 3))
-    histograms = [_histogram(flow, floor=0.1)]
+    histograms = [direction_histograms(flow, floor=0.1)]
     for component in range(2):
         gradient = torch.stack([dx[:, component], dy[:, component]], dim=1)
-        histograms.append(2 * _histogram(gradient, floor=0.03))
+        histograms.append(2 * direction_histograms(gradient, floor=0.03))
     return torch.cat(histograms, dim=1)
 
 
