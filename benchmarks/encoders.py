@@ -4,9 +4,9 @@
     python benchmarks/encoders.py costs     # the CPU time per clip; use an idle machine
     python benchmarks/encoders.py report    # the tables of docs/results.md
 
-`run` calls `fit` with the plug-in reference_encoders.py, so that each dataset's features are computed once. It then fits
-the heads of `fit` for every fold, and fuses them in each combination of the table. Finished datasets are recorded in
-benchmarks/results, and are skipped when the command is repeated.
+`run` calls `fit` with the plug-in reference_encoders.py, so that each dataset's features are computed once. It then
+fits the heads of `fit` for every fold, and fuses them in each combination of the table. Finished datasets are recorded
+in benchmarks/results, and are skipped when the command is repeated.
 """
 
 import argparse

@@ -34,6 +34,7 @@ class FlowFeatures(MotionFeatures):
         self.method = OpenCVFlow(Motion(method="dis", parameters=parameters), torch.device("cpu"))
 
     def cells(self, pairs: Tensor) -> Tensor:
+        """Map uint8 pairs (N, 2, H, W) to their HOF, MBHx and MBHy, (N, 24, H / 8, W / 8)."""
         first_then_second = pairs.transpose(0, 1).flatten(0, 1)
         flow = self.method.motion(first_then_second.numpy(), frame_offset=len(pairs))
         # Subtracting the median removes the camera's translation.
@@ -50,6 +51,7 @@ class DifferenceFeatures(MotionFeatures):
         self.encoder = nn.Identity()
 
     def cells(self, pairs: Tensor) -> Tensor:
+        """Map uint8 pairs (N, 2, H, W) to three histograms of directions per cell, (N, 24, H / 8, W / 8)."""
         pairs = F.avg_pool2d(pairs.float(), 2) / 8
         change = pairs[:, 1] - pairs[:, 0]
 
@@ -87,7 +89,7 @@ class ReferenceEncoder(FrozenEncoder):
 
     name: str
     views = (View("pairs"), View("pairs", zoom=True))
-    outputs = {"plain": HeadOptions(standardize=False), "mirrored": HeadOptions(standardize=False)}  # noqa: RUF012
+    outputs = {"plain": HeadOptions(standardize=False), "mirrored": HeadOptions(standardize=False)}
     is_cpu_only = True
 
     def __init__(self, options: Any) -> None:
@@ -97,9 +99,11 @@ class ReferenceEncoder(FrozenEncoder):
 
     @classmethod
     def identity(cls, options: Any) -> dict[str, str]:  # noqa: ARG003
+        """Return the digest of the codebooks."""
         return {"weights": file_digest(weights_path(cls.name))}
 
     def forward(self, view: Tensor) -> dict[str, Tensor]:
+        """Map uint8 gray pairs (16, 2, 96, 128) to float32 Fisher vectors (19584,)."""
         cells = self.features.cells(view)
         plain = self.features.describe(cells, mirrored=False)["plain"]
         flipped = self.features.describe(mirrored_cells(self.features, view, cells), mirrored=False)["plain"]
