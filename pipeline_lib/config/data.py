@@ -125,6 +125,9 @@ class DatasetConfig(Section):
     """Fraction of each class held out for validation. Used when ``num_splits`` is 1 and the annotations define no
     validation subset (formats ``folder`` and ``table``)."""
     synthetic: SyntheticConfig | None = None
+    frame_folders: bool = Field(default=False, exclude_if=lambda frame_folders: not frame_folders)
+    """Whether each video is a folder of extracted frames instead of a file, as in the data guides of PySlowFast and
+    MMAction2. It requires ``fps``. The formats ``rawframes`` and ``something_v1`` always read such folders."""
     fps: PositiveFloat | None = None
     """Frame rate of a dataset stored as image directories. If null, it is the format's default (12 for
     Something-Something v1) or unknown."""
@@ -192,13 +195,17 @@ class DatasetConfig(Section):
         for key in ("columns", "classes"):
             if getattr(self, key) and not (self.format and self.format_entry.has_columns):
                 raise ValueError(f"{key}: it needs the format table")
+        if self.frame_folders and self.format in ("folder", "synthetic"):
+            raise ValueError("frame_folders: it requires annotations. For class folders, use the format rawframes")
+        if self.frame_folders and not (self.fps or self.format_entry.fps):
+            raise ValueError("frame_folders: also set `fps` to the rate at which the frames were extracted")
         if has_frame_folders and any(map(is_remote, self.videos)):
             raise ValueError("videos: folders of frames cannot be read from object storage; copy them to a disk")
         if self.max_seconds is not None:
             if self.has_boxes:
                 raise ValueError("max_seconds: annotations may lie outside the middle of a video; remove the key")
-            if has_frame_folders:
-                raise ValueError("max_seconds: frame folders cannot be trimmed; remove the key")
+            if has_frame_folders and not self.fps:
+                raise ValueError("max_seconds: the duration of a frame folder is unknown without `fps`; set it")
             if self.probe == "none":
                 raise ValueError("max_seconds: video durations are unknown with `probe: none`; set `probe: headers`")
         return self
@@ -210,7 +217,8 @@ class DatasetConfig(Section):
     @property
     def format_entry(self) -> Format:
         """The properties of the annotation format."""
-        return FORMATS[self.format]
+        entry = FORMATS[self.format]
+        return entry._replace(folders_of_frames=True) if self.frame_folders else entry
 
     @property
     def shards(self) -> int:

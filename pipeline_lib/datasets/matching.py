@@ -266,6 +266,10 @@ class FileIndex:
     def ending_in(self, parts: Sequence[str]) -> list[str]:
         """List the files whose paths end in these components. The suffix of the last one may be left out."""
         tail = composed("/".join(["", *parts]))
+        if self.folders:
+            paths = self._by_stem.get(video_stem(composed(parts[-1])), [])
+            return [path for path in paths if composed(path).endswith(video_stem(tail))]
+
         stem, suffix = split_suffix(composed(parts[-1]))
         if suffix in VIDEO_SUFFIXES:
             return [path for path in self._by_stem.get(stem, []) if composed(path).endswith(tail)]

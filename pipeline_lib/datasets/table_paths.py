@@ -44,17 +44,23 @@ class TableIndex(FileIndex):
         is_relocated: Whether the first root was given with ``--videos``. The path ``videos/day1/a.mp4`` then leads to
             ``videos/day1/a.mp4``, ``day1/a.mp4`` or ``a.mp4`` in that folder, whichever exists first.
         bases: The folders of the tables. A path that leads from one of them to an indexed file means that file.
+        folders: Index folders of frames instead of files.
     """
 
-    def __init__(self, roots: Sequence[str], is_relocated: bool = False, bases: Sequence[str] = ()) -> None:
-        super().__init__(roots)
+    def __init__(
+        self, roots: Sequence[str], is_relocated: bool = False, bases: Sequence[str] = (), folders: bool = False
+    ) -> None:
+        super().__init__(roots, folders)
         self.is_relocated = is_relocated
         self.bases = bases
 
     def is_exact(self, name: str, file: str) -> bool:
         """Return whether a path leads to a file from a table or a root, possibly without its suffix."""
         spellings = {os.path.normpath(spelling) for spelling in _spellings(file)}
-        return any(os.path.normpath(as_path(root) / name) in spellings for root in (*self.bases, *self.roots))
+        # A folder of frames lacks the suffix of its video.
+        names = (name, video_stem(name)) if self.folders else (name,)
+        paths = (as_path(root) / name for root in (*self.bases, *self.roots) for name in names)
+        return any(os.path.normpath(path) in spellings for path in paths)
 
     def relocated(self, name: str) -> str | None:
         """Find a path beside its table or in the first root by dropping its leading folders, if those have moved."""
@@ -86,8 +92,10 @@ class TableIndex(FileIndex):
             # A replacement is in another index.
             if not others or video.path not in files or self.relocated(name) or self.is_exact(name, video.path):
                 continue
-            if class_spelling(Path(video.path).parent.name) not in map(class_spelling, video.labels):
-                problems.append(f"{name} matches both {video.path} and {others[0]}. Add its folder to the path.")
+            classes = set(map(class_spelling, video.labels))
+            if [file for file in files if class_spelling(Path(file).parent.name) in classes] != [video.path]:
+                hint = "Add its folder to the path, or set `videos` to the folder that holds only one of them."
+                problems.append(f"{name} matches both {video.path} and {others[0]}. {hint}")
         raise_bad_rows(problems)
 
 

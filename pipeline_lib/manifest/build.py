@@ -187,9 +187,11 @@ def _sample_usable(
 
 
 def _file_index(dataset: DatasetConfig) -> FileIndex:
-    if dataset.format == "table":
-        return TableIndex(dataset.videos, bases=table_folders(dataset))
-    return FileIndex(dataset.videos, dataset.format_entry.folders_of_frames)
+    folders = dataset.format_entry.folders_of_frames
+    # Trees of frames often lie next to trees of flow images with the same names, so ambiguous paths are refused.
+    if dataset.format == "table" or folders:
+        return TableIndex(dataset.videos, bases=table_folders(dataset), folders=folders)
+    return FileIndex(dataset.videos)
 
 
 def _parameters(spec: ManifestSpec) -> dict[str, Any]:

@@ -3,6 +3,7 @@
 import hashlib
 import json
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import replace
 from operator import attrgetter
 from pathlib import Path
 from typing import Any
@@ -67,7 +68,15 @@ def probe_all(
 
     files = {video.path: index.file(video.path) for video in videos if video.path and not video.reason}
     cache = ProbeCache(cache_file, dataset.probe)
-    return probe_files(files, cache, max(1, num_workers), dataset.probe == "decode", dataset.probe_timeout_seconds)
+    decode = dataset.probe == "decode"
+    probes, num_cached = probe_files(files, cache, max(1, num_workers), decode, dataset.probe_timeout_seconds)
+
+    # Images have no timestamps, but their duration decides how annotated segments are cut.
+    if dataset.format_entry.folders_of_frames and dataset.fps:
+        for path, probe in probes.items():
+            if probe.num_frames:
+                probes[path] = replace(probe, fps=dataset.fps, seconds=probe.num_frames / dataset.fps)
+    return probes, num_cached
 
 
 def _reason(video: ListedVideo, probe: Probe, dataset: DatasetConfig) -> str:
@@ -174,7 +183,7 @@ def match_files(videos: Sequence[ListedVideo], index: FileIndex, dataset: Datase
         stored_path = printable(path)
         reason = "" if stored_path == path else "unusable name: it is not UTF-8; rename it"
         matched.append(video._replace(path=stored_path, reason=video.reason or reason))
-    if isinstance(index, TableIndex) and dataset.format == "table":
+    if isinstance(index, TableIndex) and (dataset.format == "table" or folders):
         index.refuse_ambiguous(matched)
     return matched
 

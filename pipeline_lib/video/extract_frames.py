@@ -165,7 +165,7 @@ def _copy_jpegs(folder: FrameFolder, options: DecodingOptions) -> EncodedVideo |
         raise DecodingError(folder.problem)
     if options.fps is not None and options.source_fps is None:
         raise DecodingError("unknown rate: set the dataset's fps, or none for the frame format")
-    if options.output_fps != options.source_fps or options.normalize_contrast:
+    if options.output_fps != options.source_fps or options.normalize_contrast or options.end is not None:
         return None
     _check_length(len(folder.frames), sum(image.stat().st_size for image in folder.frames))
 

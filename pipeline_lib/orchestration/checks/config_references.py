@@ -107,7 +107,8 @@ def _section_problems(config: Config) -> Problems:
                     problem = f"the format `{dataset.format}` reads only {', '.join(valid)}."
                     yield f"{key}.annotations.{list_name}", f"{problem} Rename or remove this key."
         if dataset.fps is not None and not dataset.format_entry.folders_of_frames:
-            yield f"{key}.fps", f"videos of the format `{dataset.format}` have their own frame rate; remove this key."
+            hint = "Remove this key or, if the videos are folders of frames, set `frame_folders: true`."
+            yield f"{key}.fps", f"video files of the format `{dataset.format}` have their own frame rate. {hint}"
 
     for name, protocol in config.protocols.items():
         yield from unknown_name(f"protocols.{name}.proposals", "proposals", protocol.proposals, config.proposals)

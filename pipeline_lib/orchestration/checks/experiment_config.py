@@ -435,7 +435,8 @@ class _Checks:
         motion = self.motion or self.teacher_motion
         is_precomputed = motion is not None and METHODS[motion.method].reads_files
         if is_precomputed and not format.folders_of_frames:
-            yield "motion", f"`precomputed` flow needs frame folders (`rawframes`), but {key} is `{dataset.format}`."
+            hint = "Use the format `rawframes`, or set `frame_folders: true`."
+            yield "motion", f"`precomputed` flow needs frame folders, but {key} has video files. {hint}"
         elif is_precomputed and native_fps and stored_fps not in (None, native_fps):
             hint = "Choose a frame format without `fps`."
             yield "frame_format", f"`{name}` resamples to {stored_fps:g} fps, the flow has {native_fps:g}. {hint}"

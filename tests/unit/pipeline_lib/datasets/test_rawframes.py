@@ -16,7 +16,7 @@ from hypothesis import strategies as st
 from packed_set import PackedSet, tiny_teacher, tiny_training
 from rawframes import denseflow_bytes, write_raw_frames
 
-from pipeline_lib.artifacts.layout import Layout
+from pipeline_lib.artifacts.layout import BOXES, Layout
 from pipeline_lib.config.data import DatasetConfig, FrameFormat, Motion
 from pipeline_lib.config.job_specs import FramesSpec, ManifestSpec, MotionSpec
 from pipeline_lib.manifest.build import build_manifest
@@ -25,7 +25,7 @@ from pipeline_lib.motion.precomputed import pack_motion, read_flow, resized_flow
 from pipeline_lib.motion.quantize import Quantization, decode_image
 from pipeline_lib.training.train import train
 from pipeline_lib.utils.errors import UserError
-from pipeline_lib.video.content import file_identity, frames_digest, read_frame_folder
+from pipeline_lib.video.content import file_identity, frames_digest, read_frame_folder, read_shard_list
 from pipeline_lib.video.decode import DecodingError
 from pipeline_lib.video.extract_frames import extract_frames, extract_video
 from pipeline_lib.video.flow_folders import flow_digest, flow_images
@@ -331,3 +331,72 @@ def test_invalid_settings_are_refused_before_any_job_runs(planned, changes, mess
     assert planned(experiment()).replicates("teacher_own")
     with pytest.raises(UserError, match=message):
         planned(experiment(**changes))
+
+
+def numbered_frames(folder: Path, num_frames: int, name: str = "{:05d}.jpg") -> None:
+    """Write frames whose gray level is four times their index."""
+    folder.mkdir(parents=True)
+    for index in range(num_frames):
+        cv2.imwrite(str(folder / name.format(index + 1)), np.full((36, 48, 3), 4 * index, np.uint8))
+
+
+def stored_indices(settings: dict[str, Any], root: Path) -> dict[str, list[int]]:
+    """Extract a dataset of ``numbered_frames``, and return the indices of the frames that each video gets."""
+    layout = Layout(root)
+    config = DatasetConfig(**{"frame_folders": True, "num_shards": 1} | settings)
+    build_manifest(ManifestSpec(name=NAME, dataset=config), layout.manifest_folder(NAME), 1)
+    spec = FramesSpec(dataset=NAME, frame_format=FORMAT, frames=FrameFormat(short_side=36), on_decode_error="reject")
+    indices = {}
+    for entry in read_shard_list(layout.manifest_folder(NAME) / "shards" / "000.json"):
+        frames = extract_video(entry, spec).frames
+        indices[entry["id"]] = [round(simplejpeg.decode_jpeg(frame).mean() / 4) for frame in frames]
+    return indices
+
+
+@pytest.mark.parametrize("name", ["{:05d}.jpg", "{:05d}.png", "day.1-{:06d}.jpg"])
+def test_a_table_selects_the_same_frames_of_a_folder_as_of_a_file(tmp_path, name):
+    for video in ("day.1", "day.2"):
+        numbered_frames(tmp_path / "frames" / video, 50, name)
+    rows = [
+        "path,label,start,end,subset",
+        "day.1.mp4,a,1,2,train",
+        "day.1.mp4,b,3.5,5,train",
+        "day.2.mp4,a,,,validation",
+    ]
+    (tmp_path / "clips.csv").write_text("\n".join(rows))
+
+    settings = {"format": "table", "annotations": {"all": str(tmp_path / "clips.csv")}, "fps": 10}
+    indices = stored_indices(settings | {"videos": [str(tmp_path / "frames")]}, tmp_path / "output")
+    assert indices == {
+        "day.1_1.00_2.00": list(range(10, 20)),
+        "day.1_3.50_5.00": list(range(35, 50)),
+        "day.2": list(range(50)),
+    }
+
+
+def test_avas_frames_start_at_the_fifteenth_minute(tmp_path):
+    for video, subset in (("1j20qq1JyX4", "train"), ("5BDj0ow5hnA", "validation")):
+        numbered_frames(tmp_path / "frames" / video, 60, video + "_{:06d}.jpg")
+        (tmp_path / f"{subset}.csv").write_text(f"{video},0902,0.1,0.1,0.5,0.5,1,0\n")
+    (tmp_path / "actions.txt").write_text("1: bend\n")
+    annotations = {key: str(tmp_path / f"{key}.csv") for key in ("train", "validation")}
+    annotations["actions"] = str(tmp_path / "actions.txt")
+
+    settings = {"format": "ava", "annotations": annotations, "videos": [str(tmp_path / "frames")], "fps": 10}
+    assert list(stored_indices(settings, tmp_path / "output").values()) == 2 * [list(range(60))]
+    boxes = pq.read_table(Layout(tmp_path / "output").manifest_folder(NAME) / BOXES)
+    assert boxes["time"].to_pylist() == [902.0, 902.0]
+
+
+def test_jhmdbs_frames_are_never_confused_with_its_flow_images(media, tmp_path):
+    names = [(media / "jhmdb/splits" / f"{subset}1.txt").read_text().split()[0] for subset in ("train", "test")]
+    for tree in ("FlowBrox04", "Frames"):
+        for name in names:
+            numbered_frames(tmp_path / "jhmdb" / tree / name, 40, "{:05d}.png")
+    annotations = {"boxes": str(media / "jhmdb/annotations/JHMDB-GT.pkl")}
+    settings = {"format": "jhmdb", "annotations": annotations, "fps": 30, "max_reject_fraction": 1.0}
+
+    with pytest.raises(UserError, match=r"(?s)FlowBrox04.*Frames"):
+        stored_indices(settings | {"videos": [str(tmp_path / "jhmdb")]}, tmp_path / "output")
+    indices = stored_indices(settings | {"videos": [str(tmp_path / "jhmdb" / "Frames")]}, tmp_path / "output")
+    assert indices == {name: list(range(40)) for name in names}
