@@ -32,6 +32,8 @@ if sys.platform == "win32":
 
     _kernel32 = ctypes.WinDLL("kernel32", use_last_error=True)
     _kernel32.CreateFileW.restype = wintypes.HANDLE
+    _kernel32.CreateJobObjectW.restype = wintypes.HANDLE
+    _kernel32.GetCurrentProcess.restype = wintypes.HANDLE
 else:
     import fcntl
     import resource
@@ -341,6 +343,18 @@ def exit_after(seconds: int) -> Iterator[None]:
 def has_timed_out(exit_status: int) -> bool:
     """Return whether a child was ended by ``exit_after``. On Windows, that looks like any other failure."""
     return sys.platform != "win32" and exit_status == -signal.SIGALRM
+
+
+def kill_children_on_exit() -> None:
+    """Have Windows kill this process's descendants when it ends, even those that are just starting."""
+    if sys.platform == "win32":
+        # This is JOBOBJECT_EXTENDED_LIMIT_INFORMATION on 64 bits, with only LimitFlags set to KILL_ON_JOB_CLOSE.
+        limits = (wintypes.DWORD * 36)(0, 0, 0, 0, 0x2000)
+        extended_limit_information = 9
+        # The handle is never closed, so the job ends together with this process.
+        job = wintypes.HANDLE(_kernel32.CreateJobObjectW(None, None))
+        if _kernel32.SetInformationJobObject(job, extended_limit_information, limits, ctypes.sizeof(limits)):
+            _kernel32.AssignProcessToJobObject(job, wintypes.HANDLE(_kernel32.GetCurrentProcess()))
 
 
 def interrupt_self() -> None:

@@ -1,4 +1,4 @@
-"""Run tasks in a process pool whose workers never outlive the caller."""
+"""Run tasks in a process pool whose workers and their children never outlive the caller."""
 
 import multiprocessing
 import os
@@ -6,12 +6,14 @@ import signal
 import threading
 from collections.abc import Callable, Generator, Iterator, Sequence
 from concurrent.futures import FIRST_COMPLETED, Future, ProcessPoolExecutor, wait
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from multiprocessing.connection import Connection
 from typing import TypeVar
 
+import psutil
+
 from pipeline_lib.utils.cpu import isolated_workers
-from pipeline_lib.utils.platforms import keep_freed_memory
+from pipeline_lib.utils.platforms import keep_freed_memory, kill_children_on_exit
 
 # This is the limit of ProcessPoolExecutor on Windows.
 _MAX_WORKERS = 61
@@ -26,12 +28,18 @@ def _start_worker(lifeline: Connection) -> None:
 
     def exit_with_parent() -> None:
         try:
-            lifeline.poll(None)
+            with suppress(OSError):
+                lifeline.poll(None)
+            # A decoder that is stalled would not notice that its pipe has been closed.
+            for child in psutil.Process().children(recursive=True):
+                with suppress(psutil.Error):
+                    child.kill()
         finally:
             os._exit(1)
 
     # The terminal sends Ctrl-C to every process, but only the parent should report it.
     signal.signal(signal.SIGINT, signal.SIG_IGN)
+    kill_children_on_exit()
     threading.Thread(target=exit_with_parent, daemon=True).start()
     keep_freed_memory()
 

@@ -60,6 +60,20 @@ def test_stopping_a_command_stops_its_descendants(tmp_path: Path, stop) -> None:
         wait_until(lambda: has_exited(child), 30)
 
 
+@pytest.mark.parametrize("stop", [subprocess.Popen.kill, press_ctrl_c])
+def test_the_children_of_a_pools_workers_end_with_the_caller(tmp_path: Path, stop) -> None:
+    # Like a stalled decoder, the child neither reacts to Ctrl-C nor writes to its parent.
+    child_code = f"import signal; signal.signal(signal.SIGINT, signal.SIG_IGN){HOLD_LOCK}"
+    use_pool = (
+        "import subprocess, sys; from pipeline_lib.utils.process_pool import map_unordered; "
+        "list(map_unordered(subprocess.run, [[sys.executable, '-c', sys.argv[1]]], 1, int))"
+    )
+    with in_terminal([sys.executable, "-c", use_pool, child_code], tmp_path) as caller:
+        child = psutil.Process(int(caller.stdout.readline()))
+        stop(caller)
+        wait_until(lambda: has_exited(child), 30)
+
+
 def test_a_write_waits_until_a_reader_closes_the_file(tmp_path: Path) -> None:
     path = tmp_path / "table.csv"
     write_bytes(path, b"old\n")
