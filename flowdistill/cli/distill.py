@@ -35,7 +35,12 @@ def distill(
         Option(help="A checkpoint file, a name from `weights list`, or `random`.", show_default="the preset's"),
     ] = None,
     distill_weight: Annotated[
-        str | None, Option(metavar="λ,…", help="The weight of the distillation loss, or several.", show_default="1")
+        str | None,
+        Option(
+            metavar="λ,…",
+            help="The weight of the distillation loss. A list such as 1,10 trains several.",
+            show_default="1",
+        ),
     ] = None,
     seeds: Annotated[
         str | None, Option(metavar="SEED,…", help="Train every model once for each seed.", show_default="0")

@@ -1,5 +1,5 @@
 """Train a model on a user's own clips or recordings.
 
-Start with ``api``, which calls each step in order: ``arguments`` resolves the options, ``features`` computes missing
-features, ``train`` cross-validates and fits the ``classifiers``, and ``history`` saves the model.
+Start with ``flowdistill.api.fit``, which calls each step in order: ``arguments`` resolves the options, ``features``
+computes missing features, ``train`` cross-validates and fits the ``classifiers``, and ``history`` saves the model.
 """

@@ -50,7 +50,7 @@ class Extension(LabelSource):
         """Compare the videos of a fit, by stored path, with those that were labeled. Raise ``UserError`` to stop it."""
 
     def remember(self, spec: FitSpec, videos: Mapping[str, KnownVideo]) -> None:
-        """Take note of the videos and the sheet of a fit whose options are being stored."""
+        """Record the videos and the sheet of a fit whose options are being stored."""
 
     def measures(
         self, manifest: Path, classes: Sequence[str], timelines: Iterable[Timeline | None], evaluation: FitEvaluation

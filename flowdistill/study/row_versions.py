@@ -97,7 +97,7 @@ class RowVersions:
         return version if version.value == value else version.changed_to(value)
 
     def update(self, dataset: FitDataset) -> None:
-        """Take note of the current rows and regions of a run of recordings, unless their files are invalid."""
+        """Record the current rows and regions of a run of recordings, unless their files are invalid."""
         if not dataset.sheet or not dataset.regions:
             return
         # A run whose videos are missing can be opened even with such files.

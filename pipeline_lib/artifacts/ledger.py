@@ -295,14 +295,14 @@ def activate(artifact: Path, digest: str) -> None:
 
 
 class SharedResult(NamedTuple):
-    """A file in another output root, and the entry for it in that root's ledger."""
+    """A file in a read-only store, and its entry in that store's ledger."""
 
     path: Path
     result: dict[str, Any]
 
 
 def find_shared(store: Layout, name: str, description: dict[str, Any]) -> SharedResult | None:
-    """Look up the result of a job's ``description`` in another output root, which is only read."""
+    """Look up the result of a job's ``description`` in a read-only store."""
     result = read_state(store, name).results.get(digest(description))
     if result is None:
         return None

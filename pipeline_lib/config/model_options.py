@@ -197,14 +197,17 @@ class InceptionOptions(NetworkOptions):
     @model_validator(mode="after")
     def _check_consistency(self) -> Self:
         if self.convolution == "full" and self.separable_stem:
-            raise ValueError("separable_stem: true needs convolution: separable")
+            raise ValueError("`separable_stem: true` requires `convolution: separable`")
         if self.convolution == "full" and self.gates == "temporal_convolutions":
-            raise ValueError("gates: temporal_convolutions needs convolution: separable; write branches or blocks")
+            raise ValueError(
+                "`gates: temporal_convolutions` requires `convolution: separable`. Use `gates: branches` or "
+                "`gates: blocks` instead."
+            )
         spans_frames = self.stem_kernel > 1 and self.first_temporal_layer == 0 <= self.last_temporal_layer
         if self.stem_init == "differences" and (self.separable_stem or not spans_frames):
             raise ValueError(
-                "stem_init: differences needs a stem that is one convolution over several frames: separable_stem: "
-                "false, stem_kernel: 3 or more, and layer 0 among the temporal layers"
+                "`stem_init: differences` requires a stem that is one convolution over several frames. Set "
+                "`separable_stem: false`, a `stem_kernel` of at least 3, and `first_temporal_layer: 0`."
             )
         return self
 
@@ -313,6 +316,7 @@ class ResNetOptions(_ResNetBaseOptions):
     kinds: tuple[Kind, ...] = Field(default=("3d",) * 5, min_length=5, max_length=5)
     """Convolution type of conv1 and conv2_x … conv5_x."""
     depth: Literal[18, 34] = 18
+    """Number of layers."""
     fold_time: bool = False
     """Stack the frames as input channels, removing the time dimension (R2D; R(2+1)D, section 3.1)."""
     num_frames: PositiveInt = 8
@@ -397,9 +401,9 @@ class SlowOptions(_ResNetBaseOptions):
         if self.frames != "clip" and {*self.temporal_kernels, self.stem_kernel} != {1}:
             raise ValueError(f"frames: {self.frames} is a 2D network; its temporal kernels must be 1")
         if self.frames == "stacked" and self.stem_temporal_stride != 1:
-            raise ValueError("stem_temporal_stride: frames that are stacked are one image, and a stride needs several")
+            raise ValueError("`frames: stacked` has no time dimension, so `stem_temporal_stride` must be 1")
         if self.stem_init == "differences" and self.stem_kernel == 1:
-            raise ValueError("stem_init: differences needs a convolution over several frames: stem_kernel: 3 or more")
+            raise ValueError("`stem_init: differences` requires a `stem_kernel` of at least 3")
         return self
 
     @property

@@ -115,7 +115,7 @@ def relative_path(text: str) -> PurePosixPath:
     """Parse a relative path, rejecting path traversal."""
     path = PurePosixPath(text)
     if not path.parts or path.is_absolute() or ".." in path.parts or "\0" in text:
-        raise FailedError(f"refused: the path {text!r} does not name a file below the destination")
+        raise FailedError(f"refused: the path {text!r} is not a file inside the destination folder")
     return path
 
 

@@ -60,7 +60,7 @@ class CrossValidation(NamedTuple):
 
 
 def _held_out_familiarity(model: SplitModel, decoder: Decoder, store: FeatureStore) -> np.ndarray:
-    """Compare the held-out steps of a split with its training steps. Return their familiarity, clipped at 0 above."""
+    """Compare the held-out steps of a split with its training steps. Return their familiarity, which is at most 0."""
     rows = np.flatnonzero(model.split.held_out)
     familiarity = np.zeros(len(rows))
     for feature, (references, threshold) in fit_detectors(model, decoder.fusion, store).items():

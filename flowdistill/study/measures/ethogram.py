@@ -293,7 +293,7 @@ class RaterPair(NamedTuple):
     other: Ethogram
 
     def aligned(self) -> "RaterPair":
-        """Give both ethograms the reference's observation and trial, and only the classes that both of them have."""
+        """Align both ethograms with the reference's observation and trial, and keep only their common classes."""
         reference = self.reference.without_time(self.other.missing)
         labels = [label for label in reference.tracks if label in self.other.tracks]
         other_tracks = {label: self.other.tracks[label] for label in labels}
