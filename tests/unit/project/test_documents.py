@@ -81,7 +81,7 @@ def test_benchmark_imports_exist(path: Path, monkeypatch: pytest.MonkeyPatch) ->
 
 
 def test_the_readme_stays_short() -> None:
-    assert len((REPOSITORY / "README.md").read_text(encoding="utf-8").splitlines()) <= 120
+    assert len((REPOSITORY / "README.md").read_text(encoding="utf-8").splitlines()) <= 80
 
 
 @pytest.mark.slow
@@ -89,6 +89,7 @@ def test_the_site_builds_with_its_generated_references(tmp_path: Path) -> None:
     subprocess.run([sys.executable, "-m", "mkdocs", "build", "--site-dir", tmp_path], cwd=REPOSITORY, check=True)
     for page, word in {
         "keys": "micro_batch_size",
+        "model-options": "gate_pooling",
         "cli": "--timeline",
         "api": "compute_flow",
         "tables": "d3d_k400",
