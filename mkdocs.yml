@@ -31,11 +31,11 @@ plugins:
             members_order: source
             docstring_section_style: list
 nav:
-  - Home: [Overview: index.md, install.md, results.md, method.md, architecture.md]
+  - Home: [Overview: index.md, install.md, results.md, earlier-experiments.md, method.md, architecture.md]
   - The workflow:
       - Tutorials: [demo.md, distill.md, cluster.md, plugins.md]
       - How-to guides: [configuration.md, download.md, flow.md, own-loop.md, snakemake.md, reruns.md, experiments.md, detection.md]
-      - Reference: [manifests.md, models.md, training.md, cluster-reference.md, keys.md, tables.md]
+      - Reference: [manifests.md, models.md, model-options.md, training.md, cluster-reference.md, keys.md, tables.md]
   - Your own videos:
       - Tutorials: [fit.md, review.md, timelines.md, study.md]
       - How-to guides: [labels.md, sheet.md, runs.md, sharing.md]

@@ -262,7 +262,9 @@ def report(media: Path) -> None:
         "of the two-phase students."
     )
     figure = "![The gain of each student over the baseline on each dataset](images/d3d_datasets.png)"
-    update_page("benchmarks/d3d_datasets.py", "\n\n".join([results_table(outcomes, gains), figure, costs]))
+    update_page(
+        "results.md", "benchmarks/d3d_datasets.py", "\n\n".join([results_table(outcomes, gains), figure, costs])
+    )
 
 
 def main() -> None:

@@ -1,4 +1,4 @@
-"""Record the results of the distillation experiments on JHMDB, and update their tables and plots in docs/results.md.
+"""Record the results of the distillation experiments on JHMDB, and update docs/earlier-experiments.md.
 
 The short comparison of several methods is the target ``claim_jhmdb``:
 
@@ -317,9 +317,9 @@ def summarize(report: Report) -> Record:
     }
 
 
-def update_page(marker: str, text: str) -> None:
-    """Replace the text between the two copies of a comment in docs/results.md."""
-    page = REPOSITORY / "docs/results.md"
+def update_page(name: str, marker: str, text: str) -> None:
+    """Replace the text between the two copies of a comment in a page of the documentation."""
+    page = REPOSITORY / "docs" / name
     comment = f"<!-- {marker} -->"
     before, _, after = page.read_text("utf-8").split(comment)
     page.write_text(f"{before}{comment}\n\n{text}\n\n{comment}{after}", "utf-8")
@@ -340,12 +340,12 @@ def main() -> None:
         record = converged_record(arguments.configfile)
         write_json(REPOSITORY / "benchmarks/results/distillation_converged.json", record)
         save_figure(REPOSITORY / f"docs/images/{CONVERGED_TARGET}.png", plot_curves(record))
-        update_page("benchmarks/distillation.py converged", converged_markdown(record))
+        update_page("earlier-experiments.md", "benchmarks/distillation.py converged", converged_markdown(record))
     else:
         record = summarize(finished_report(load_plan(REPOSITORY, arguments.configfile, requested=[TARGET])))
         write_json(REPOSITORY / "benchmarks/results/distillation.json", record)
         save_figure(REPOSITORY / f"docs/images/{TARGET}.png", plot(record))
-        update_page("benchmarks/distillation.py", markdown(record))
+        update_page("earlier-experiments.md", "benchmarks/distillation.py", markdown(record))
 
 
 if __name__ == "__main__":

@@ -238,7 +238,7 @@ def report(media: Path) -> None:
     }
     by_dataset = [[name, *(f"{values[key]:.1f}" for key in columns)] for name, values in accuracies.items()]
     tables = [markdown_table(header, rows), markdown_table(["", *columns.values()], by_dataset)]
-    update_page("benchmarks/encoders.py", "\n\n".join(tables))
+    update_page("results.md", "benchmarks/encoders.py", "\n\n".join(tables))
 
 
 def main() -> None:

@@ -2,6 +2,7 @@
 
 import json
 import re
+from collections import defaultdict
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -10,6 +11,7 @@ import typer
 
 import flowdistill
 from flowdistill.cli.app import app
+from pipeline_lib.config.model_registry import NETWORKS
 from pipeline_lib.orchestration.plan import load_plan
 
 ROOT = Path(__file__).parents[1]
@@ -48,22 +50,44 @@ def _type(schema: dict[str, Any]) -> str:
     return str(schema.get("type", "any"))
 
 
+def _fields(section: dict[str, Any]) -> str:
+    """Return the table of the keys in a section of a JSON schema."""
+    rows = []
+    for key, field in section["properties"].items():
+        default = field.get("default", {})
+        shown = "" if isinstance(default, dict) else f"`{json.dumps(default, ensure_ascii=False)}`"
+        rows.append([f"`{key}`", _type(field), shown, field.get("description", "")])
+    return _table(["key", "type", "default", "meaning"], rows)
+
+
 def keys() -> Iterator[str]:
     """Yield a table for each section of the configuration's JSON schema, in the order in which they are referred to."""
     schema = json.loads((ROOT / "workflow/schemas/config.json").read_text("utf-8"))
     sections, names = schema.pop("$defs") | {"Top level": schema}, ["Top level"]
     for name in names:
-        section, rows = sections[name], []
+        section = sections[name]
         names += [
             other for other in dict.fromkeys(re.findall(r'\$defs/(\w+)"', json.dumps(section))) if other not in names
         ]
-        for key, field in section.get("properties", {}).items():
-            default = field.get("default", {})
-            shown = "" if isinstance(default, dict) else f"`{json.dumps(default, ensure_ascii=False)}`"
-            rows.append([f"`{key}`", _type(field), shown, field.get("description", "")])
         yield f"## {name}"
         yield section.get("description", "").partition("\n\n")[0]
-        yield _table(["key", "type", "default", "meaning"], rows) if rows else _type(section)
+        yield _fields(section) if section.get("properties") else _type(section)
+
+
+def model_options() -> Iterator[str]:
+    """Yield the models, the endpoints and the options of each family of networks."""
+    families = defaultdict(list)
+    for name, entry in NETWORKS.items():
+        families[entry.options_model].append(name)
+
+    for family, names in families.items():
+        schema = family.model_json_schema()
+        summary = schema["description"].partition(" (pipeline_lib")[0]
+        yield f"## {schema['title'].removesuffix('Options')}"
+        yield f"{summary}."
+        yield "Models: " + ", ".join(f"`{name}`" for name in names)
+        yield "Endpoints: " + ", ".join(f"`{name}`" for name in family().endpoints)
+        yield _fields(schema)
 
 
 def cli(command: Any = None, path: str = "flowdistill") -> Iterator[str]:
@@ -108,5 +132,5 @@ def tables() -> Iterator[str]:
 
 def on_page_markdown(markdown: str, **_: Any) -> str:
     """Fill in the generated parts of a page."""
-    parts = {part.__name__: part for part in (readme, keys, cli, api, tables)}
+    parts = {part.__name__: part for part in (readme, keys, model_options, cli, api, tables)}
     return re.sub(r"<!-- generated: (\w+) -->", lambda match: "\n\n".join(parts[match[1]]()), markdown)

@@ -187,7 +187,7 @@ claim_jhmdb_converged:
     - [jhmdb_converged_two_stream, jhmdb_converged_baseline]
     - [jhmdb_converged_teacher, jhmdb_converged_baseline]
   notes:
-    - Start this target with benchmarks/distillation.py, which chooses the learning rates first (docs/results.md).
+    - Start this target with benchmarks/distillation.py, which chooses the learning rates first (docs/earlier-experiments.md).
     - The networks are tiny, so the accuracies are not comparable with published results.
 claim_egogestar_modist:
   description: Linear probes of MoDist and of RGB-only pretraining on egocentric gestures

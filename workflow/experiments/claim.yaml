@@ -1,6 +1,6 @@
 # yaml-language-server: $schema=../schemas/experiments.json
 # The target `claim_jhmdb` tests whether a flow teacher helps more than longer training or an RGB teacher does.
-# Learning rates, color augmentation and the distilled layer were chosen on the training videos of split 1 (docs/results.md).
+# Learning rates, color augmentation and the distilled layer were chosen on the training videos of split 1 (docs/earlier-experiments.md).
 _common: &common
   dataset: jhmdb
   frame_format: short64_native

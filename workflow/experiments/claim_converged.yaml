@@ -1,6 +1,6 @@
 # yaml-language-server: $schema=../schemas/experiments.json
 # The target `claim_jhmdb_converged` compares D3D with a baseline of equal steps after long training, as the paper does.
-# docs/results.md states the protocol. `python benchmarks/distillation.py run-converged` runs it, and replaces the learning
+# docs/earlier-experiments.md states the protocol. `python benchmarks/distillation.py run-converged` runs it, and replaces the learning
 # rates of the first four experiments with the winners of the trials below.
 _common: &common
   dataset: jhmdb

@@ -1,5 +1,5 @@
 # yaml-language-server: $schema=../schemas/recipe.json
-source: "The demo's recipe, sized so that all of `claim_jhmdb` takes about two hours of CPU time (docs/results.md)."
+source: "The demo's recipe, sized so that all of `claim_jhmdb` takes about two hours of CPU time (docs/earlier-experiments.md)."
 optimizer: {name: adamw, beta2: 0.99, weight_decay: 0.05, weight_decay_norm: 0.0}
 schedule: {name: cosine, lr: 0.003, warmup_steps: 20}
 steps: 1000
