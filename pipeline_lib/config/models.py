@@ -52,14 +52,17 @@ def _differences(source: NetworkOptions, target: NetworkOptions, names: Iterable
     """Describe the options among ``names`` that give the two models different shapes."""
 
     def value(options: NetworkOptions, name: str) -> Any:
+        if options.shapes[name] is None:
+            return "unused"
         configured = getattr(options, name, None)
         return options.shapes[name] if configured is None else configured
 
-    return [
-        f"{name} is {value(source, name)} there and {value(target, name)} here"
-        for name in names
-        if source.shapes[name] != target.shapes[name]
-    ]
+    def describe(name: str) -> str:
+        if value(source, name) == value(target, name):
+            return f"{name} is {value(source, name)} in both, but other options give it a different effect"
+        return f"{name} is {value(source, name)} there and {value(target, name)} here"
+
+    return [describe(name) for name in names if source.shapes[name] != target.shapes[name]]
 
 
 def incompatibilities(model: ModelConfig, modality: str, source: ModelConfig, source_modality: str) -> list[str]:
