@@ -9,6 +9,7 @@ from pipeline_lib.artifacts.layout import WEIGHTS, Layout
 from pipeline_lib.artifacts.plugin_edits import check_unedited
 from pipeline_lib.artifacts.provenance import read_metadata
 from pipeline_lib.config.inference import InferenceConfig
+from pipeline_lib.config.model_registry import resolve
 from pipeline_lib.config.registry import plugin_modules
 from pipeline_lib.models.pretrained import hub
 from pipeline_lib.utils.errors import UserError
@@ -86,6 +87,14 @@ def backbone_plugins(backbone: str | None) -> list[str]:
         return []
     config = InferenceConfig.from_metadata(read_metadata(Path(backbone)), Path(backbone))
     return plugin_modules("model", config.model.name)
+
+
+def backbone_modules(backbone: str | None) -> list[str]:
+    """Return the library module that defines the network of a pinned experiment, which is imported only by name."""
+    if backbone is None or not is_experiment(backbone) or backbone_plugins(backbone):
+        return []
+    config = InferenceConfig.from_metadata(read_metadata(Path(backbone)), Path(backbone))
+    return [resolve(config.model.name)[0]]
 
 
 def backbone_digest(backbone: str) -> str:

@@ -13,6 +13,7 @@ import torch
 from threadpoolctl import threadpool_limits
 from torch import Tensor, nn
 
+from flowdistill.encoders.backbones import backbone_modules
 from flowdistill.encoders.registry import check_encoder_unedited
 from flowdistill.frames.views import View
 from flowdistill.runs.spec import BUILTIN_ENCODERS, EncoderOptions, EncoderRecord, FeatureSpec, HeadOptions
@@ -141,13 +142,17 @@ def encoder_identity(name: str, options: EncoderOptions) -> dict[str, Any]:
 
 
 @cache
-def encoder_code(name: str) -> str:
-    """Hash the library code that computes an encoder's features.
+def _code_digest(modules: tuple[str, ...]) -> str:
+    # Files that are edited later do not change the code that this process runs.
+    return digest(code_identity("embed", ["flowdistill.fitting.features.embed", *modules]))
 
-    The result is cached because a running process does not pick up later edits to that code.
-    """
-    own_module = [BUILTIN_ENCODERS[name].partition(":")[0]] if name in BUILTIN_ENCODERS else []
-    return digest(code_identity("embed", ["flowdistill.fitting.features.embed", *own_module]))
+
+def encoder_code(name: str, backbone: str | None = None) -> str:
+    """Hash the library code that computes an encoder's features, including the network of the run's ``backbone``."""
+    modules = [BUILTIN_ENCODERS[name].partition(":")[0]] if name in BUILTIN_ENCODERS else []
+    if name == "appearance":
+        modules += backbone_modules(backbone)
+    return _code_digest(tuple(modules))
 
 
 def encoder_record(
@@ -164,7 +169,7 @@ def encoder_record(
     return EncoderRecord(
         name=name,
         identity=encoder_identity(name, options),
-        code=encoder_code(name),
+        code=encoder_code(name, options.backbone),
         frame_format=frame_format,
         on_decode_error=on_decode_error,
         window=options.window,

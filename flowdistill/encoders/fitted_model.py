@@ -215,7 +215,7 @@ class FusedModel:
             _ = self.encoders
 
         # This is only a warning, because many code changes do not affect the features of a given model.
-        changed = [name for name, record in config.encoders.items() if encoder_code(name) != record.code]
+        changed = [name for name, record in config.encoders.items() if encoder_code(name, backbone) != record.code]
         if changed:
             logger.warning(
                 f"The code that computes the features ({', '.join(changed)}) has changed since this model was trained, "

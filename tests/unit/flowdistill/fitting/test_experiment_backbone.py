@@ -13,12 +13,14 @@ from synthetic_features import SPEC
 from tiny_backbones import tiny_backbone
 
 from flowdistill import UserError, fit, load_model
+from flowdistill.encoders import base
 from flowdistill.encoders.appearance import AppearanceEncoder
 from flowdistill.encoders.backbones import backbone_digest, fetch_backbone, pin_backbone
 from flowdistill.encoders.experiment import FrozenExperiment
 from flowdistill.fitting.train import with_encoders
 from flowdistill.runs.options import FitOptions
 from flowdistill.runs.spec import EncoderOptions
+from pipeline_lib.artifacts import fingerprint
 from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.config.models import ModelConfig
 from pipeline_lib.models.base import ClipInput
@@ -115,6 +117,18 @@ def test_only_the_pooled_features_get_a_logistic_head_and_detect_unfamiliar_clip
     heads = AppearanceEncoder(EncoderOptions(backbone=str(save_student(tmp_path)))).outputs
     assert [name for name, head in heads.items() if head.logistic] == ["global"]
     assert [name for name, head in heads.items() if head.familiarity] == ["global"]
+
+
+def test_an_edit_to_the_network_of_an_experiment_changes_the_key_of_its_features(tmp_path, monkeypatch):
+    options = FitOptions(labels="clips", backbone=str(save_student(tmp_path)))
+    before = with_encoders(SPEC, options).encoders
+
+    lock = fingerprint.read_lock()
+    lock["sources"]["pipeline_lib.models.motion_net"] = "before the edit"
+    monkeypatch.setattr(fingerprint, "read_lock", lambda: lock)
+    # A new process would not have cached the digest.
+    monkeypatch.setattr(base, "_code_digest", base._code_digest.__wrapped__)
+    assert with_encoders(SPEC, options).encoders["appearance"].key != before["appearance"].key
 
 
 def test_an_experiment_never_runs_in_int8(tmp_path):

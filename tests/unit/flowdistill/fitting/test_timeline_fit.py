@@ -8,7 +8,7 @@ import pytest
 import torch
 from synthetic_recordings import FEATURE, events, fit, write_run
 
-from flowdistill.encoders import fitted_model
+from flowdistill.encoders import base
 from flowdistill.encoders.fitted_model import FusedModel
 from flowdistill.encoders.store import FeatureStore
 from flowdistill.fitting.assemble import Fitted
@@ -140,7 +140,7 @@ def test_a_model_warns_once_the_code_of_its_features_has_changed(
     lock["versions"]["embed"] += 1
     monkeypatch.setattr(fingerprint, "read_lock", lambda: lock)
     # A new process would not have cached the digest.
-    monkeypatch.setattr(fitted_model, "encoder_code", fitted_model.encoder_code.__wrapped__)
+    monkeypatch.setattr(base, "_code_digest", base._code_digest.__wrapped__)
     FusedModel(fitted.config, fitted.tensors, torch.device("cpu"))
     assert FEATURE.encoder in caplog.text
 
