@@ -1,4 +1,4 @@
-"""Locate the artifacts of the built-in stages. The rules declare the same paths, and a test compares the two."""
+"""Locate the artifacts of the built-in stages. A job stops if it finds other inputs here than its rule declares."""
 
 from dataclasses import dataclass
 from pathlib import Path

@@ -19,6 +19,7 @@ from pipeline_lib.artifacts.layout import Layout, provenance_beside
 from pipeline_lib.artifacts.ledger import (
     RUNNING,
     UNVERSIONED,
+    RunningJob,
     activate,
     check_replaceable,
     current_digest,
@@ -133,9 +134,29 @@ class Stage(ExitStack):
 
         # In the workflow, the job's key decides. The inputs may differ from those of the first attempt by rounding.
         running = RUNNING.get()
-        if running is not None and running.version and running.layout.root / running.job.name == self.output:
-            self.record["digest"] = running.version
+        if running is not None and running.layout.root / running.job.name == self.output:
+            self._check_declared(running, self._keyed(inputs) | self._keyed(extra_inputs or {}))
+            self.record["digest"] = running.version or self.record["digest"]
         return self.record
+
+    def _check_declared(self, running: RunningJob, keys: Iterable[str]) -> None:
+        """Raise ``UserError`` if the stage reads a result that its rule does not declare, and its key therefore lacks.
+
+        Some stages find their inputs through ``Layout``, so they would ignore an edit to the patterns of their rule.
+        """
+        layout, job, _, _ = running
+        # A report shows whatever frames are on disk, and a manifest's lists may be anywhere.
+        if job.stage in UNVERSIONED:
+            return
+        declared = {name for source in job.inputs for name in (source.name, *source.names)}
+        declared |= {*job.files, *self._outside, *(str(layout.key(Path(path))) for path in job.files.values())}
+        for key in filter(Layout.owns, keys):
+            owner = layout.provenance_file(layout.root / key)
+            if key not in declared and (owner is None or layout.key(owner) not in declared):
+                raise UserError(
+                    f"The stage {job.stage} reads {key}, which its rule does not list in `reads`. The paths in rules/ "
+                    "must agree with those in pipeline_lib/artifacts/layout.py."
+                )
 
     def reuse(
         self,

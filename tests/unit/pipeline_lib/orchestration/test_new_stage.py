@@ -94,6 +94,20 @@ def test_the_rules_declare_the_files_that_the_stages_find_through_the_layout(pla
                 check(metrics, [summary, replicate.weights, *replicate.evaluation_shards])
 
 
+@pytest.mark.slow
+def test_a_training_stops_if_its_rule_names_other_files_than_it_reads(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    plan = Lab(REPOSITORY, tmp_path).plan({"motions": {"other": {"method": "farneback", "bound": 4.0}}})
+    weights = plan.replicate("teacher_demo").weights
+    update(plan, *plan.replicate("teacher_demo").training_shards)
+
+    with pytest.raises(AssertionError, match="teacher_demo"):
+        update(with_rules(plan, tmp_path, "train.smk", "{motion}/*.h5", "other/*.h5"), weights)
+    assert "motion/mine/short64_native/mine/*.h5" in capsys.readouterr().err
+    assert not weights.exists()
+
+
 @pytest.fixture
 def module(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
     """Return the file of a stage ``count_classes`` that is importable, but outside the repository."""
