@@ -89,7 +89,7 @@ def find_code_edits(reruns: Reruns, include_confirmed: bool = False) -> CodeEdit
         reruns: The requested artifacts.
         include_confirmed: Whether to include the results that the user has already chosen to recompute.
     """
-    pending = [name for name in reversed(reruns.closure(reruns.requested)) if reruns.decide(name).action == "run"]
+    pending = [name for name in reversed(reruns.selected()) if reruns.decide(name).action == "run"]
     earlier = {name: description for name in pending if (description := _earlier_description(reruns, name))}
     edited = {name: old["code"] for name, old in earlier.items() if old["code"] != reruns.code_in_key(name)}
     if not edited:

@@ -155,6 +155,20 @@ class Reruns:
             visited.update(self.upstream(name))
         return queue
 
+    def omitted(self) -> set[str]:
+        """Return the requested artifacts and dependencies that ``--omit-from`` names, and all that depend on them."""
+        omitted: set[str] = set()
+        for name in self.in_order(self.closure(self.requested)) if self.flags.omitted else ():
+            is_named = self.rule(name) in self.flags.omitted or str(self.layout.root / name) in self.flags.omitted
+            if is_named or omitted.intersection(self.upstream(name)):
+                omitted.add(name)
+        return omitted
+
+    def selected(self) -> list[str]:
+        """List the requested artifacts and their dependencies, without those that ``--omit-from`` cuts off."""
+        omitted = self.omitted()
+        return [name for name in self.closure(self.requested) if name not in omitted]
+
     def in_order(self, names: Iterable[str]) -> list[str]:
         """Sort artifacts by the length of their longest chain of inputs, and then by name."""
 

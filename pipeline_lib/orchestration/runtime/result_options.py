@@ -4,7 +4,6 @@ import shutil
 import time
 from collections import defaultdict
 from collections.abc import Callable, Iterator
-from functools import cache
 from pathlib import Path
 
 from pipeline_lib.artifacts import ledger
@@ -25,15 +24,8 @@ _MAX_ROWS = 20
 
 def dry_run_table(reruns: Reruns) -> str:
     """Format a table of the jobs that would run and why, with one row for all jobs of a rule that share a reason."""
-
-    @cache
-    def is_omitted(name: str) -> bool:
-        if not reruns.flags.omitted:
-            return False
-        is_named = reruns.rule(name) in reruns.flags.omitted or str(reruns.layout.root / name) in reruns.flags.omitted
-        return is_named or any(map(is_omitted, reruns.upstream(name)))
-
-    planned = {name: rule for name, rule in reruns.planned_jobs().items() if not is_omitted(name)}
+    omitted = reruns.omitted()
+    planned = {name: rule for name, rule in reruns.planned_jobs().items() if name not in omitted}
     groups = defaultdict(list)
     computed = [name for name, rule in planned.items() if rule != "restore"]
     for weights in dict.fromkeys(weights for name in computed for weights in reruns.imported_weights(name)):
@@ -97,8 +89,11 @@ def summary_rows(reruns: Reruns) -> Iterator[list[str]]:
     """Yield a row for each requested result, with the columns of ``--summary`` or ``--detailed-summary``."""
     layout = reruns.layout
     paths = [layout.root / name for name in (*reruns.downloads, *reruns.requested)]
+    omitted = reruns.omitted()
     for stage in workflow_status(reruns, paths).stages:
         for job in stage.jobs:
+            if job.name in omitted:
+                continue
             path = layout.root / job.name
             status = read_job_status(layout, job.name)
             date = time.ctime(path.stat().st_mtime) if path.exists() else "-"
@@ -130,7 +125,7 @@ def _input_files(reruns: Reruns, name: str) -> list[str]:
 def changed_results(reruns: Reruns) -> Iterator[Path]:
     """Yield the existing results whose ``code``, ``params`` or ``input`` has changed, as ``--list-changes`` does."""
     part = reruns.flags.listed_changes
-    for name in reruns.in_order(reruns.closure(reruns.requested)):
+    for name in reruns.in_order(reruns.selected()):
         decision = reruns.decide(name)
         path = reruns.layout.root / name
         old = decision.state.description
@@ -170,7 +165,7 @@ def delete_results(reruns: Reruns, log: Callable[[str], None]) -> None:
     """
     layout = reruns.layout
     names = []
-    for name in reruns.in_order(reruns.closure(reruns.requested)):
+    for name in reruns.in_order(reruns.selected()):
         is_selected = reruns.flags.action == "delete-all" or reruns.job(name).is_intermediate
         if is_selected and (layout.root / name).exists() and layout.contains((layout.root / name).parent):
             names.append(name)

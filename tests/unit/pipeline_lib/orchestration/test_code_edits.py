@@ -169,6 +169,19 @@ def test_the_options_that_list_and_delete_files_see_the_real_results(reset: Call
     assert list(summary().values()) == [["missing", "update pending"]] * 4
 
 
+def test_omitted_results_are_neither_kept_nor_listed_nor_deleted(reset: Callable[[], Workspace]) -> None:
+    workspace = reset()
+    workspace.edits = {FRAMES_CODE: "edited", FLOW_CODE: "edited"}
+    omitted = frozenset({"extract_motion_on_cpu"})
+    assert list(find_code_edits(workspace.reruns(omitted=omitted)).earlier_code) == [FRAMES]
+    changed = changed_results(workspace.reruns(omitted=omitted, listed_changes="code"))
+    assert workspace.root / FLOW not in list(changed)
+    assert str(workspace.root / FLOW) not in [row[0] for row in summary_rows(workspace.reruns(omitted=omitted))]
+
+    delete_results(workspace.reruns(omitted=omitted, action="delete-all"), print)
+    assert (workspace.root / FLOW).exists() and not (workspace.root / FRAMES).exists()
+
+
 def test_only_the_rows_of_other_rules_are_taken_from_snakemake() -> None:
     kept = ["output_file\tdate", "mine.csv\t-", "out/analysis/mine.csv\t-"]
     dropped = [f"out/{FLOW}\t-", f"out/.jobs/{FLOW}/run-1\t-", f"scratch/{FLOW}\t-"]
