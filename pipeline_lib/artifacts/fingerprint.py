@@ -103,7 +103,10 @@ def _defined_name(statement: ast.stmt) -> str:
 
 def _analyze(module: str, path: Path, source: bytes) -> dict[str, Any]:
     """Split a module into sources, each with its hash and what it uses. The name "" stands for the rest of the file."""
-    tree = ast.parse(source, filename=str(path))
+    try:
+        tree = ast.parse(source, filename=str(path))
+    except SyntaxError as error:
+        raise UserError(f"{path}:{error.lineno}: {error.msg}") from error
     imports = list(_imports(tree, path))
     statements = {_defined_name(statement): statement for statement in tree.body}
     sources = {"": [digest(_canonical(tree)), sorted({origin for _, origin in imports})]}

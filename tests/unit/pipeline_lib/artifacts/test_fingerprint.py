@@ -9,6 +9,7 @@ import pytest
 from flowdistill.runs.spec import MOTION_WEIGHTS
 from pipeline_lib.artifacts import fingerprint
 from pipeline_lib.artifacts.fingerprint import code_identity, package_hashes, read_lock, source_hashes
+from pipeline_lib.utils.errors import UserError
 
 SOURCES = {
     "__init__": "",
@@ -61,6 +62,12 @@ def edit(path: Path, old: str, new: str) -> None:
 
 
 STAGE = ["pipeline_lib.stage"]
+
+
+def test_a_syntax_error_is_reported_with_its_file_and_line(package: Path) -> None:
+    edit(package / "deep.py", "value = 1", "value = = 1")
+    with pytest.raises(UserError, match=r"deep\.py:2"):
+        source_hashes(STAGE)
 
 
 @pytest.mark.usefixtures("package")
