@@ -24,7 +24,7 @@ from pipeline_lib.datasets.class_map import ClassMap
 from pipeline_lib.datasets.label_checks import refuse_events, refuse_ignored_times, refuse_joined_labels
 from pipeline_lib.datasets.label_maps import class_list, name_by_folders, name_classes
 from pipeline_lib.datasets.label_tables import NO_CLASS, SPLIT_ROLES, LabelTable, parse_span, parse_subset, split_labels
-from pipeline_lib.datasets.matching import VIDEO_SUFFIXES, FileIndex, files_below, is_hidden, split_suffix
+from pipeline_lib.datasets.matching import VIDEO_SUFFIXES, FileIndex, files_below, is_hidden, split_suffix, video_id
 from pipeline_lib.datasets.reserved_labels import UNSCORED
 from pipeline_lib.datasets.schema import TEST, UNLABELED, LabelNotes, ListedVideo, Listing, subset_columns
 from pipeline_lib.datasets.split import group_of
@@ -186,7 +186,7 @@ def _table_video(
     listed = (_CHARADES_TIMES.sub("", label) for label in split_labels(row["label"]))
     labels = tuple(label for label in dict.fromkeys(listed) if label != NO_CLASS)
     subsets = _row_subsets(dataset, key, row) if row["label"] else in_all_splits(UNLABELED, dataset)
-    id = split_suffix(row["path"])[0]
+    id = video_id(row["path"])
     group = row.get("group") or group_of(id, dataset.group_pattern)
     span = parse_span(row, units)
     if span is None:
@@ -207,7 +207,7 @@ def read_plugin(dataset: DatasetConfig) -> Listing:
                 f"the format `{dataset.format}` yielded {video}: labels must be a list, and subset must be train, "
                 "validation, test, unlabeled or empty."
             )
-        id = video.id or split_suffix(forward_slashes(video.path))[0]
+        id = video.id or video_id(forward_slashes(video.path))
         labels = tuple(map(str, video.labels))
         group = video.group or group_of(id, dataset.group_pattern)
         videos.append(

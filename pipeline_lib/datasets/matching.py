@@ -64,6 +64,12 @@ def video_stem(name: str) -> str:
     return video_stem(stem) if suffix in VIDEO_SUFFIXES else name
 
 
+def video_id(path: str) -> str:
+    """Remove a path's video suffix. The path of a folder of frames has none, even if it contains a dot."""
+    stem, suffix = split_suffix(path)
+    return stem if suffix in VIDEO_SUFFIXES else path
+
+
 def _is_folder(entry: _Entry) -> bool:
     """Return ``entry.is_dir()``, or False for a symlink loop."""
     try:

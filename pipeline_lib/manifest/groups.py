@@ -16,7 +16,7 @@ from scipy.sparse import coo_array
 from scipy.sparse.csgraph import connected_components, minimum_spanning_tree
 
 from pipeline_lib.config.data import DatasetConfig
-from pipeline_lib.datasets.matching import split_suffix
+from pipeline_lib.datasets.matching import video_id
 from pipeline_lib.datasets.schema import Finding, ListedVideo
 from pipeline_lib.datasets.split import SOURCE_PATTERNS, group_of
 from pipeline_lib.utils.errors import first_few
@@ -190,7 +190,7 @@ def _members(partition: np.ndarray) -> list[list[int]]:
 
 def _given_group(video: ListedVideo) -> str:
     """Return the group that the user chose, or "". The segments of a file get its name as their group without one."""
-    return "" if video.group == split_suffix(video.names[0])[0] else video.group
+    return "" if video.group == video_id(video.names[0]) else video.group
 
 
 def _duplicates(
@@ -245,7 +245,7 @@ def _duplicate_findings(videos: Sequence[ListedVideo], plain: np.ndarray, copies
 
 def _sources_by_name(videos: Sequence[ListedVideo], in_pool: np.ndarray) -> list[str]:
     """Parse each video's source from its file name; "" if no pattern matches or the video has a given group."""
-    stems = ["" if _given_group(video) else split_suffix(video.names[0])[0] for video in videos]
+    stems = ["" if _given_group(video) else video_id(video.names[0]) for video in videos]
     strata = _partition_by((video.labels, drawn or video.subsets) for video, drawn in zip(videos, in_pool, strict=True))
     sources = [""] * len(videos)
     for pattern in SOURCE_PATTERNS:

@@ -20,7 +20,7 @@ from pipeline_lib.datasets.annotation_files import (
 from pipeline_lib.datasets.custom import subset_for_key
 from pipeline_lib.datasets.label_maps import class_list, read_label_map
 from pipeline_lib.datasets.label_tables import parse_subset
-from pipeline_lib.datasets.matching import split_suffix
+from pipeline_lib.datasets.matching import video_id
 from pipeline_lib.datasets.schema import Box, Keyframe, ListedVideo, Listing
 from pipeline_lib.datasets.split import group_of
 from pipeline_lib.utils.errors import UserError
@@ -132,7 +132,7 @@ def read_boxes_table(dataset: DatasetConfig) -> Listing:
         units.add(unit)
         if not row["path"]:
             raise row.error("path is empty.")
-        id = split_suffix(row["path"])[0]
+        id = video_id(row["path"])
         labels = [label.strip() for label in row["label"].split("|") if label.strip()]
         subset = parse_subset(row.get("subset") or row.get("split") or default, f"{row.origin}: subset")
         group = row.get("group") or group_of(id, dataset.group_pattern)

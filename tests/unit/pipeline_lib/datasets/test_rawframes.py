@@ -374,6 +374,16 @@ def test_a_table_selects_the_same_frames_of_a_folder_as_of_a_file(tmp_path, name
     }
 
 
+def test_folders_whose_names_differ_only_after_a_dot_are_different_videos(tmp_path):
+    for video in ("day.1", "day.2"):
+        numbered_frames(tmp_path / "frames" / video, 10)
+    (tmp_path / "clips.csv").write_text("path,label,subset\nday.1,a,train\nday.2,a,validation\n")
+
+    settings = {"format": "table", "annotations": {"all": str(tmp_path / "clips.csv")}, "fps": 10}
+    indices = stored_indices(settings | {"videos": [str(tmp_path / "frames")]}, tmp_path / "output")
+    assert list(indices) == ["day.1", "day.2"]
+
+
 def test_avas_frames_start_at_the_fifteenth_minute(tmp_path):
     for video, subset in (("1j20qq1JyX4", "train"), ("5BDj0ow5hnA", "validation")):
         numbered_frames(tmp_path / "frames" / video, 60, video + "_{:06d}.jpg")
