@@ -7,6 +7,7 @@ incremented, so zero is exactly 128 and negation is q → 256 − q.
 """
 
 import logging
+import math
 import time
 from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -38,6 +39,7 @@ from pipeline_lib.video.content import (
     read_shard_list,
     videos_digest,
 )
+from pipeline_lib.video.ffmpeg import segment_margin
 from pipeline_lib.video.flow_folders import check_recorded_flow, flow_images
 from pipeline_lib.video.shards import Shard, ShardPart, ShardVideo
 
@@ -56,8 +58,10 @@ class _UnusableError(Exception):
     """A video's flow is unusable. The message is stored in the shard as the rejection reason."""
 
 
-def _flow_files(entry: Mapping[str, Any], num_expected: int, frame_offset: int) -> list[tuple[Path, Path]]:
-    """Return the (u, v) image paths of the video in a shard list's ``entry``, and check their number."""
+def _flow_files(
+    entry: Mapping[str, Any], num_frames: int, num_repeated: int, frame_offset: int
+) -> list[tuple[Path, Path]]:
+    """Return the (u, v) image paths of the video or segment in a shard list's ``entry``, and check their number."""
     path = Path(entry["path"])
     if not path.is_dir():
         raise _UnusableError("missing: it is no folder of images")
@@ -70,11 +74,21 @@ def _flow_files(entry: Mapping[str, Any], num_expected: int, frame_offset: int) 
         files = flow_images(path, frame_offset, folder.first_number)
     except ValueError as error:
         raise _UnusableError(str(error)) from None
+
+    is_segment = "start" in entry
+    num_expected = (len(folder.frames) if is_segment else num_frames) - num_repeated
     if len(files) != num_expected:
         raise _UnusableError(
             f"counts disagree: {len(files)} flow images, but the frames, `count` and `frame_offset` mean {num_expected}"
         )
-    return files
+    if not is_segment:
+        return files
+
+    if num_frames <= num_repeated:
+        raise _UnusableError(f"too short: the segment has no pair of frames that are {num_repeated} apart")
+    fps = entry["images_per_second"]
+    first = math.ceil((entry["start"] - segment_margin(fps)) * fps)
+    return files[first : first + num_frames - num_repeated]
 
 
 def _read_plane(file: Path) -> np.ndarray:
@@ -182,7 +196,7 @@ def pack_motion(
                 if video.id in done:
                     continue
                 try:
-                    files = _flow_files(by_id[video.id], video.num_frames - num_repeated, kind.frame_offset)
+                    files = _flow_files(by_id[video.id], video.num_frames, num_repeated, kind.frame_offset)
                     rows = list(pool.map(row, files, repeat(video)))
                 except _UnusableError as reason:
                     part.reject(video.id, str(reason))

@@ -22,10 +22,12 @@ from pipeline_lib.video.ffmpeg import (
     DECODER_BYTES,
     FORMATS,
     PROTOCOLS,
+    ROUNDING_SECONDS,
     SOURCE_KEYS,
     SQUARE_TOLERANCE,
     START_OFFSET_KEY,
     ffmpeg_executable,
+    segment_margin,
 )
 from pipeline_lib.video.timing import measure_timing
 
@@ -50,8 +52,6 @@ _IMAGES_PER_SECOND = 25.0
 _SMALL_SIDE = 64
 # Each thread buffers its own frames.
 _MEMORY_BYTES_PER_THREAD = 1 << 29
-# Timestamps and annotations are often rounded to milliseconds.
-ROUNDING_SECONDS = 0.0011
 NEAREST = 0.49
 """Resampling takes the source frame nearest in time: the last one up to this many frames later. 0.5 would give ties."""
 # HDR reference white in cd/m² (ITU-R BT.2408), and relative to it a typical peak and where highlights begin.
@@ -138,7 +138,7 @@ class DecodingOptions:
     @property
     def margin(self) -> float:
         """Seconds by which a segment is moved earlier, so that a rounded ``start`` does not miss its frame."""
-        return min(ROUNDING_SECONDS, 0.25 / (self.source_fps or 1))
+        return segment_margin(self.source_fps)
 
 
 def _input(path: Path, options: DecodingOptions, **arguments: object) -> "ffmpeg.nodes.FilterableStream":

@@ -34,6 +34,13 @@ SOURCE_KEYS = ("stream", START_OFFSET_KEY, "min_fps", "interlaced", "hdr_transfe
 """What the decoder needs to know from a probe. Shard lists hold those that are not zero."""
 DECODER_BYTES = 6 << 30
 """A decoder's memory limit. A malicious file can declare gigabyte frames, and even 8K video needs far less."""
+# Timestamps and annotations are often rounded to milliseconds.
+ROUNDING_SECONDS = 0.0011
+
+
+def segment_margin(fps: float | None) -> float:
+    """Return the seconds by which a segment is moved earlier, so that a rounded start does not miss its frame."""
+    return min(ROUNDING_SECONDS, 0.25 / (fps or 1))
 
 
 # A red 16 × 16 frame in limited-range YUV 4:2:0 (ITU-R BT.709, items 3.2 and 3.4), and its luma in BT.601.

@@ -384,6 +384,29 @@ def test_folders_whose_names_differ_only_after_a_dot_are_different_videos(tmp_pa
     assert list(indices) == ["day.1", "day.2"]
 
 
+def test_a_segment_gets_the_flow_of_its_own_frames(tmp_path):
+    folder = tmp_path / "frames" / "day"
+    numbered_frames(folder, 50)
+    for index in range(49):
+        for axis in "xy":
+            cv2.imwrite(str(folder / f"flow_{axis}_{index:05d}.jpg"), np.full((36, 48), 128 + 2 * index, np.uint8))
+    spans = ["0,1", "0.3,1.5", "1.001,2", "1.25,2.55", "3.5,6"]
+    rows = [f"day,a,{span},train" for span in spans]
+    (tmp_path / "clips.csv").write_text("\n".join(["path,label,start,end,subset", *rows, "day,a,,,validation"]))
+
+    settings = {"format": "table", "annotations": {"all": str(tmp_path / "clips.csv")}, "frame_folders": True}
+    layout = packed(folder.parent, tmp_path / "output", fps=10, **settings)
+    frames = Shard(layout.frames(NAME, FORMAT, "000"))
+    motion = Shard(layout.motion(NAME, FORMAT, MOTION, "000"))
+    assert len(motion.videos) == 6
+    for position, video in enumerate(motion.videos):
+        jpegs = frames.read(position, 0, video.num_frames)
+        indices = [round(simplejpeg.decode_jpeg(jpeg).mean() / 4) for jpeg in jpegs]
+        jpegs = motion.read(position, 0, video.num_frames)
+        pairs = [round((decode_image(jpeg, 36).mean() - 128) / 2) for jpeg in jpegs]
+        assert pairs == [*indices[:-1], indices[-2]]
+
+
 def test_avas_frames_start_at_the_fifteenth_minute(tmp_path):
     for video, subset in (("1j20qq1JyX4", "train"), ("5BDj0ow5hnA", "validation")):
         numbered_frames(tmp_path / "frames" / video, 60, video + "_{:06d}.jpg")
