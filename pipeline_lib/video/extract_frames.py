@@ -21,6 +21,7 @@ from pipeline_lib.video.content import (
     JPEG_START,
     FrameFolder,
     digest_as,
+    file_identity,
     not_regular,
     read_frame_folder,
     read_shard_list,
@@ -167,9 +168,9 @@ def _copy_jpegs(folder: FrameFolder, options: DecodingOptions) -> EncodedVideo |
         raise DecodingError("unknown rate: set the dataset's fps, or none for the frame format")
     if options.output_fps != options.source_fps or options.normalize_contrast or options.end is not None:
         return None
-    _check_length(len(folder.frames), sum(image.stat().st_size for image in folder.frames))
 
     frames: list[bytes] = []
+    num_bytes = 0
     first = None
     for image in folder.frames:
         data = image.read_bytes()
@@ -191,13 +192,17 @@ def _copy_jpegs(folder: FrameFolder, options: DecodingOptions) -> EncodedVideo |
         if (height, width) != first:
             raise DecodingError(f"unequal sizes: {image.name} is {width}×{height}, the first is {first[1]}×{first[0]}")
         frames.append(data)
+        num_bytes += len(data)
+        _check_length(len(folder.frames), num_bytes)
 
     assert first is not None
     return EncodedVideo(frames, *first, options.source_fps or 0.0)
 
 
-def _identity(path: Path) -> tuple[int, int, int]:
-    """Return the inode, size and mtime, which change if the file is replaced or modified."""
+def _identity(path: Path) -> tuple[int, ...]:
+    """Return numbers that change if a file, or one of the frames in a folder, is replaced or modified."""
+    if path.is_dir():
+        return file_identity(path)
     status = path.stat()
     return status.st_ino, status.st_size, status.st_mtime_ns
 

@@ -1,3 +1,4 @@
+import os
 import re
 import shutil
 import tempfile
@@ -25,7 +26,8 @@ from pipeline_lib.motion.precomputed import pack_motion, read_flow, resized_flow
 from pipeline_lib.motion.quantize import Quantization, decode_image
 from pipeline_lib.training.train import train
 from pipeline_lib.utils.errors import UserError
-from pipeline_lib.video.content import file_identity, frames_digest, read_frame_folder, read_shard_list
+from pipeline_lib.video import extract_frames as frames_stage
+from pipeline_lib.video.content import FrameFolder, file_identity, frames_digest, read_frame_folder, read_shard_list
 from pipeline_lib.video.decode import DecodingError
 from pipeline_lib.video.extract_frames import extract_frames, extract_video
 from pipeline_lib.video.flow_folders import flow_digest, flow_images
@@ -405,6 +407,32 @@ def test_a_segment_gets_the_flow_of_its_own_frames(tmp_path):
         jpegs = motion.read(position, 0, video.num_frames)
         pairs = [round((decode_image(jpeg, 36).mean() - 128) / 2) for jpeg in jpegs]
         assert pairs == [*indices[:-1], indices[-2]]
+
+
+def test_the_limit_on_bytes_applies_to_the_stored_frames_and_not_to_their_source(tmp_path, monkeypatch):
+    image = np.random.default_rng(0).integers(0, 256, (256, 256, 3), np.uint8)
+    for number in range(4):
+        cv2.imwrite(str(tmp_path / f"{number}.jpg"), image)
+    monkeypatch.setattr(frames_stage, "_MAX_BYTES", 20_000)
+
+    spec = FramesSpec(dataset=NAME, frame_format=FORMAT, frames=FrameFormat(short_side=32), on_decode_error="reject")
+    assert len(extract_video({"path": str(tmp_path)}, spec).frames) == 4
+    with pytest.raises(DecodingError, match="too long"):
+        extract_video({"path": str(tmp_path)}, spec.model_copy(update={"frames": FrameFormat(short_side=256)}))
+
+
+def test_flow_may_be_added_to_a_folder_while_its_frames_are_extracted(tmp_path, monkeypatch):
+    folder = tmp_path / "day"
+    numbered_frames(folder, 4)
+    os.utime(folder, (0, 0))
+
+    def add_flow_and_read(path: Path) -> FrameFolder:
+        (path / "flow_x_00000.jpg").touch()
+        return read_frame_folder(path)
+
+    monkeypatch.setattr(frames_stage, "read_frame_folder", add_flow_and_read)
+    spec = FramesSpec(dataset=NAME, frame_format=FORMAT, frames=FrameFormat(), on_decode_error="reject")
+    assert len(extract_video({"path": str(folder)}, spec).frames) == 4
 
 
 def test_avas_frames_start_at_the_fifteenth_minute(tmp_path):
