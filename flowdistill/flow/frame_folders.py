@@ -40,7 +40,7 @@ def find_frame_folders(root: Path, output: Path) -> list[Path]:
 def probe_input(path: Path, decode: bool) -> Probe:
     """Probe a video file or a folder of frames. Unlike in a manifest, the digest of a folder covers its pixels."""
     probe = probe_file(path, decode, describe_content=False)
-    if not path.is_dir():
+    if not path.is_dir() or not decode:
         return probe
     content = digest([file_digest(frame) for frame in read_frame_folder(path).frames])
     return replace(probe, content_digest=content, sampled_digest=probe.content_digest)

@@ -116,6 +116,8 @@ class ProbeCache:
 
 # Decoding can be slower than real time: one core decodes 60 fps 4K video at about 25 fps.
 _TIMEOUT_PER_VIDEO_SECOND = 10
+# A folder of frames has no duration of its own.
+_FOLDER_FPS = 25
 # Upper bound on the timeout, the same as in frame extraction.
 _MAX_TIMEOUT_SECONDS = 3600.0
 TIMED_OUT = "probing timed out"
@@ -148,7 +150,8 @@ class _Worker:
             if not self.pipe.poll(timeout) and self.decode:
                 # A second process reads the duration from the header, while this one keeps decoding.
                 with closing(_Worker(False, timeout, self.probe)) as header_worker:
-                    duration = header_worker.ask(path).seconds or 0.0
+                    header = header_worker.ask(path)
+                duration = header.seconds or (header.num_frames or 0) / _FOLDER_FPS
                 timeout = max(timeout, min(_TIMEOUT_PER_VIDEO_SECOND * duration, _MAX_TIMEOUT_SECONDS))
             if self.pipe.poll(timeout - self.seconds):
                 return cast(Probe, self.pipe.recv())

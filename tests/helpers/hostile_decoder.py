@@ -20,7 +20,7 @@ def hostile_probe(path: Path, decode: bool) -> Probe:
         time.sleep(60)
     if "long" in path.name:
         if not decode:
-            return Probe(seconds=1.0)
+            return Probe(num_frames=25) if "frames" in path.name else Probe(seconds=1.0)
         time.sleep(6)
     if "crash" in path.name:
         os.abort()

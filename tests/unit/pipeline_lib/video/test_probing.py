@@ -118,8 +118,9 @@ def test_a_hanging_or_crashing_decoder_rejects_only_its_file(num_workers: int) -
 
 
 @pytest.mark.slow
-def test_probing_may_take_longer_than_the_timeout_while_it_progresses() -> None:
-    assert list(probe_each(["long clip"], 1, True, 4.0, hostile_probe)) == [("long clip", Probe(num_frames=9))]
+@pytest.mark.parametrize("path", ["long clip", "long folder of frames"])
+def test_probing_may_take_longer_than_the_timeout_while_it_progresses(path: str) -> None:
+    assert list(probe_each([path], 1, True, 4.0, hostile_probe)) == [(path, Probe(num_frames=len(path)))]
 
 
 @pytest.mark.parametrize("what", ["stall", "pause"])
