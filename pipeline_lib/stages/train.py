@@ -12,6 +12,7 @@ from pipeline_lib.config import stage_modules
 from pipeline_lib.config.experiments import IMPORTED
 from pipeline_lib.config.job_specs import TrainingSpec
 from pipeline_lib.config.models import backbone_files
+from pipeline_lib.config.motions import METHODS
 from pipeline_lib.config.root import Tracker
 from pipeline_lib.stages import JobPlan
 
@@ -42,6 +43,9 @@ def plan_job(jobs: "Jobs", wildcards: Mapping[str, str]) -> JobPlan:
     }
     parts = {name: [LINEAGE] for name in ("frames", "motion", "strength", "proposals")}
     parts["manifest"] = [f"{subset} videos of split {spec.split}" for subset in subsets]
+    motion = jobs.config.motions.get(replicate.motion or "")
+    if replicate.reads_motion and motion is not None and METHODS[motion.method].reads_files:
+        parts["manifest"] += [f"flow images of {part}" for part in parts["manifest"]]
     return JobPlan(
         spec.identity,
         options,

@@ -79,13 +79,20 @@ def manifest_digests(folder: Path) -> dict[str, str]:
             contents[name] = [digest([summary.classes, summary.is_flip_safe, labels, boxes])]
 
     digests: dict[str, str] = {}
+    flow_digests = {}
     for path in sorted((folder / SHARD_LISTS).glob("*.json")):
         videos = read_shard_list(path)
         digests |= {f"{part} of {path.stem}": value for part, value in _list_digests(videos).items()}
+        # Flow images are a separate part of a subset, because most trainings do not read them.
+        flow_digests |= {video["id"]: video.pop("flow_digest", "") for video in videos}
         # A training does not depend on the content of its shards, so a subset covers all that its videos put into them.
         for name, content in contents.items():
             content.append(_list_digests([video for video in videos if video["id"] in ids[name]]))
-    return digests | {name: digest(content) for name, content in contents.items()}
+
+    for name, content in contents.items():
+        digests[name] = digest(content)
+        digests[f"flow images of {name}"] = digest({id: flow_digests.get(id) for id in ids[name]})
+    return digests
 
 
 def write_shard_list(path: Path, dataset: str, shard: str, videos: Sequence[Mapping[str, Any]]) -> None:

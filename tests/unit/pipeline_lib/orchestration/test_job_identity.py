@@ -4,6 +4,8 @@ import shutil
 from pathlib import Path
 from typing import Any
 
+import cv2
+import numpy as np
 import pytest
 from hypothesis import Phase, given, settings
 from hypothesis import strategies as st
@@ -217,6 +219,31 @@ def test_a_subset_of_a_detection_dataset_depends_only_on_its_own_boxes(lab: Lab)
     train_videos, validation_videos = zip(*map(subset_digests, ["", "train0", "validation0"]), strict=True)
     assert train_videos[0] == train_videos[2] != train_videos[1]
     assert validation_videos[0] == validation_videos[1] != validation_videos[2]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("method", ["farneback", "precomputed"])
+def test_flow_images_beside_the_frames_matter_only_to_a_training_that_reads_them(lab: Lab, method: str) -> None:
+    def write_images(prefix: str, count: int) -> None:
+        for name in ROWS:
+            (lab.folder / "videos" / name).mkdir(exist_ok=True)
+            for number in range(count):
+                image = generator.integers(0, 256, (32, 32), np.uint8)
+                cv2.imwrite(str(lab.folder / "videos" / name / f"{prefix}_{number:05d}.jpg"), image)
+
+    generator = np.random.default_rng(0)
+    for prefix, count in (("img", 10), ("flow_x", 9), ("flow_y", 9)):
+        write_images(prefix, count)
+    motion = {"method": method, "parameters": {"written_bound": 20.0} if method == "precomputed" else {}}
+    plan = lab.plan({"datasets": {"mine": {"frame_folders": True, "fps": 25}}, "motions": {"mine": motion}})
+    weights = plan.replicate("teacher_demo").weights
+    update(plan, weights)
+    before = weights.read_bytes()
+
+    write_images("flow_x", 9)
+    update(plan, plan.layout.summary("mine"), flags=Flags(forced=frozenset({"manifest"})))
+    assert (plan.layout.key(weights) in update(plan, weights)) == (method == "precomputed")
+    assert (weights.read_bytes() != before) == (method == "precomputed")
 
 
 # The ledger alone
