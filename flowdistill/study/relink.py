@@ -113,7 +113,10 @@ class RelinkPlan:
         lines += [f"{name}: the labels from `review` are moved to codings/history" for name in self.discarded.values()]
         lines += [f"{_shown(path)}: updated; the previous version is kept in codings/history" for path in self.files]
         if self.missing:
-            lines.append(f"Not found in {_shown(self.folder)}, and left as they are:")
+            outcome = "left as they are"
+            if as_path(self.options.labels).is_dir():
+                outcome = "left out with their labels until you copy them there, unless a table lists their paths"
+            lines.append(f"Not found in {_shown(self.folder)}, and {outcome}:")
             lines += [f"  {_shown(path)}{note}" for path, note in self.missing.items()]
         return "\n".join(lines)
 
@@ -471,6 +474,20 @@ def _is_replaced(path: str, video: KnownVideo, contents: Mapping[str, str]) -> b
     return not Path(path).is_absolute() or video.content not in contents.values()
 
 
+def _refuse_namesakes(plan: RelinkPlan, videos: Iterable[str], files: Iterable[str]) -> None:
+    """Raise ``UserError`` if a video was not relinked, but its name would lead a label file to one of the ``files``."""
+    linked_videos = {link.old_path for link in plan.links}
+    other_files = set(files).difference(link.path for link in plan.links)
+    for path in sorted(set(videos) - linked_videos):
+        namesakes = _closest(path, other_files)
+        if namesakes:
+            message = (
+                f"Nothing was relinked, because {_shown(min(namesakes))} would get the labels of {_shown(path)} by its "
+                f"name alone. Copy the right video to {_shown(plan.folder)}, and move the other file out of it."
+            )
+            raise UserError("\n".join(filter(None, [message, *plan.problems, plan.describe()])))
+
+
 def plan_relink(
     run: Path,
     folder: str | Path | None = None,
@@ -488,7 +505,8 @@ def plan_relink(
         discard: The videos whose codings are no longer wanted.
 
     Raises:
-        UserError: If the folder does not exist, or if an argument names no video.
+        UserError: If the folder does not exist, if an argument names no video, or if a label file would lead to a
+            file that only has the name of its video.
     """
     options = read_options(run)
     if options is None:
@@ -532,6 +550,9 @@ def plan_relink(
     search.run(
         [path for path in in_place if path in wanted], {old: new for old, new in chosen.items() if old in wanted}
     )
+    reads_new_folder = plan.options.labels != options.labels or plan.options.videos not in (None, options.videos)
+    if reads_new_folder and LastFit.read(run).label_files:
+        _refuse_namesakes(plan, [path for path in wanted if _is_placed(path) and path not in in_place], contents)
     _correct_files(run, list(filter(_is_placed, known)), plan)
     return plan
 

@@ -533,6 +533,37 @@ def test_a_coding_is_not_relinked_to_another_trial_of_the_same_name_and_length(c
     assert "c" not in coded_bouts("run")
 
 
+@pytest.mark.parametrize("is_one_table", [False, True])
+def test_a_partial_relink_does_not_lead_a_label_file_to_another_trial_of_the_same_name(is_one_table: bool) -> None:
+    if is_one_table:
+        write_labels(Path("events.csv"), BOUTS)
+    else:
+        Path("videos/a.csv").write_text("label,start,end\nwalk,1,3\n")
+        Path("videos/b.csv").write_text("label,start,end\nwalk,5,7\n")
+    check("videos")
+    shutil.copytree("videos", "archive", ignore=shutil.ignore_patterns("*.csv"))
+    Path("videos/b.mp4").rename("b.bak")
+    write_recording("archive/b.mp4", 7)
+    config = Path("run/config.yaml").read_text()
+
+    assert run("relink run archive --yes") == 2
+    assert Path("run/config.yaml").read_text() == config
+
+    Path("b.bak").replace("archive/b.mp4")
+    assert run("relink run archive --yes") == 0
+    assert coded_bouts("run")["b"] == EXPECTED["b"]
+
+
+def test_a_partial_relink_of_class_folders_says_that_the_other_clips_are_left_out(capsys) -> None:
+    write_clips(Path("clips"), range(3))
+    check("clips")
+    shutil.copytree("clips", "archive")
+    next(Path("archive").glob("*/*")).unlink()
+
+    assert run("relink run archive --yes") == 0
+    assert "left out" in capsys.readouterr().out
+
+
 @pytest.mark.slow
 def test_a_coded_video_that_was_replaced_in_place_keeps_its_coding_from_the_new_images() -> None:
     check(write_labels(Path("events.csv"), BOUTS))
