@@ -48,13 +48,14 @@ def unconfirmed_match(name: str, file: str) -> str:
 def pair_paths(first: Sequence[str], second: Sequence[str]) -> dict[int, int]:
     """Pair two lists of the paths of identical files, and map each index in ``first`` to one in ``second``.
 
-    Paths with a longer common end are paired first, and the others in their given order.
+    Equal paths are paired first, then those with a longer common end, and the others in their given order.
     """
-    candidates = sorted(
-        product(range(len(first)), range(len(second))), key=lambda pair: -shared_tail(first[pair[0]], second[pair[1]])
-    )
+    scores = {}
+    for (index, one), (other_index, other) in product(enumerate(first), enumerate(second)):
+        scores[index, other_index] = (one == other, shared_tail(one, other))
+
     pairs: dict[int, int] = {}
-    for index, other_index in candidates:
+    for index, other_index in sorted(scores, key=scores.__getitem__, reverse=True):
         if index not in pairs and other_index not in pairs.values():
             pairs[index] = other_index
     return pairs

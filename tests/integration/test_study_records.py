@@ -564,6 +564,14 @@ def test_a_partial_relink_of_class_folders_says_that_the_other_clips_are_left_ou
     assert "left out" in capsys.readouterr().out
 
 
+def test_a_coding_stays_with_its_path_when_a_backup_of_the_video_is_added() -> None:
+    check("videos", kind="recordings")
+    code(Session(Path("run")), "c.mp4", [("walk", 2, 4)])
+    write_recording("videos/backup/c.mp4", 2)
+
+    assert [one.title for one in Session(Path("run")).codings.recordings() if one.events] == ["c.mp4"]
+
+
 @pytest.mark.slow
 def test_a_coded_video_that_was_replaced_in_place_keeps_its_coding_from_the_new_images() -> None:
     check(write_labels(Path("events.csv"), BOUTS))
