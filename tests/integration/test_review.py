@@ -20,6 +20,7 @@ from playwright.sync_api import Browser, Page
 from review_page import answer, fill_dialog, name_class, open_page, press, retrain, served
 from scipy.io import wavfile
 from small_fit import CLASSES, flowdistill, square_frames, write_video
+from study_files import write_recording
 
 from flowdistill import fit, load_results
 from flowdistill.__main__ import main
@@ -557,6 +558,38 @@ def test_variable_frame_rates_points_speeds_and_transcoded_sound(browser: Browse
         events = page_table(url, "labels.csv").query("label != 'annotated'")
     assert list(events["label"]) == ["groom", "bite", "bite", "groom"]
     np.testing.assert_allclose(events[["start", "end"]], [(2, 5.1), (5.3, 5.3), (5.5, 5.5), (5, 9)])
+
+
+@pytest.mark.slow
+def test_redrawing_regions_does_not_swap_their_names_unnoticed(browser: Browser, tmp_path: Path) -> None:
+    write_recording(tmp_path / "videos/a.mp4", 0, width=96)
+    fit(tmp_path / "videos", tmp_path / "run", kind="recordings", dry_run=True, cores=1)
+    regions = tmp_path / "run/regions.csv"
+    regions.write_text("region,left,top,width,height\narena 1,0,0,48,64\narena 2,48,0,48,64\n")
+
+    def draw(page: Page, left: float) -> None:
+        frame = page.locator("#regions").bounding_box()
+        start = {"x": (left + 0.02) * frame["width"], "y": 0.15 * frame["height"]}
+        end = {"x": (left + 0.48) * frame["width"], "y": 0.98 * frame["height"]}
+        page.drag_and_drop("#regions", "#regions", source_position=start, target_position=end)
+        fill_dialog(page)
+
+    with served(tmp_path) as url:
+        page = open_page(browser, url)
+        press(page, "b")
+        page.click("#regions span:has-text('arena 1')")
+        draw(page, 0)
+        assert page.locator("#regions span").count() == 2
+
+        for _ in range(2):
+            page.click("#regions span")
+        draw(page, 0.5)
+        draw(page, 0)
+        page.click("#regions-all")
+        page.wait_for_selector("#question[open]")
+        press(page, "Escape")
+        page.close()
+    assert list(pd.read_csv(regions)["left"]) == [0, 48]
 
 
 @pytest.mark.slow

@@ -81,6 +81,15 @@ async function saveRegions(forAll) {
   if (names && !(await ask({ title: "Replace the regions?", text, choices: ["Replace"] }))) {
     return;
   }
+  const swapped = recording.regions.filter(([name, ...box]) =>
+    boxes.has(name) && overlap(box, boxes.get(name)) < MIN_OVERLAP
+    && drawn.some((other) => overlap(box, other) >= MIN_OVERLAP)
+  );
+  const warning = `The name ${swapped[0]?.[0]} has moved to another box. Bouts stay with their box, `
+    + "but the subjects in the sheet and the rows of label files follow the name.";
+  if (swapped.length > 0 && !(await ask({ title: "Swap the names?", text: warning, choices: ["Swap"] }))) {
+    return;
+  }
   setState(await write(`regions/${recording.video}`, { boxes: Object.fromEntries(boxes), for_all: forAll }));
   showStatus("✓ Regions saved. The next training computes their features.", "good");
   document.dispatchEvent(new Event("regionschange"));
@@ -95,7 +104,11 @@ layer.onpointerdown = (down) => {
     window.onpointermove = null;
     window.onpointerup = null;
     const box = boxTo(pixelAt(up));
-    const field = { label: "Name", value: `arena ${boxes.size + 1}` };
+    let number = 1;
+    while (boxes.has(`arena ${number}`)) {
+      number += 1;
+    }
+    const field = { label: "Name", value: `arena ${number}` };
     const name = Math.min(box[2], box[3]) >= MIN_SIDE && (await askFor("New region", field));
     node.remove();
     if (name) {
