@@ -561,7 +561,8 @@ def _link_of(record: VideoRecord, links: Sequence[Link], known: Mapping[str, Kno
     """Choose among the links of a record's content. If identical files were coded separately, its name says which."""
     twins = [path for path, video in known.items() if video.content == record.video.content] if links else []
     named = _closest(record.video.name, twins) if isinstance(record, CodingRecord) else []
-    return next((link for link in links if not named or link.old_path in named), None)
+    # The name a.mp4 is also the end of backup/a.mp4.
+    return next((link for link in links if not named or link.old_path == min(named, key=len)), None)
 
 
 def _move_codings(store: CodingStore, plan: RelinkPlan, known: Mapping[str, KnownVideo], folder: str) -> None:

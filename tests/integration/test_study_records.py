@@ -564,12 +564,20 @@ def test_a_partial_relink_of_class_folders_says_that_the_other_clips_are_left_ou
     assert "left out" in capsys.readouterr().out
 
 
+@pytest.mark.slow
 def test_a_coding_stays_with_its_path_when_a_backup_of_the_video_is_added() -> None:
     check("videos", kind="recordings")
     code(Session(Path("run")), "c.mp4", [("walk", 2, 4)])
     write_recording("videos/backup/c.mp4", 2)
 
-    assert [one.title for one in Session(Path("run")).codings.recordings() if one.events] == ["c.mp4"]
+    def coded_titles() -> list[str]:
+        return [one.title for one in Session(Path("run")).codings.recordings() if one.events]
+
+    assert coded_titles() == ["c.mp4"]
+    assert run("fit run --backbone none --cores 1") == 0
+    Path("videos").rename("archive")
+    assert run("relink run archive --yes") == 0
+    assert coded_titles() == ["c.mp4"]
 
 
 @pytest.mark.slow
