@@ -1,10 +1,12 @@
 """Remember the videos of the last fit, in order to notice when one has changed. They never affect the model."""
 
+from collections.abc import Collection
 from pathlib import Path
 
 from flowdistill.labels.listing import listed_recordings
 from flowdistill.runs.options import FitOptions, KnownVideo, LastFit, path_resolver, stored_path
 from flowdistill.runs.spec import FitSpec
+from flowdistill.temporal.events import Recording
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.storage import as_path
 from pipeline_lib.video.content import read_shard_list
@@ -21,12 +23,17 @@ def known_videos(spec: FitSpec) -> dict[str, KnownVideo]:
             videos[stored_path(entry["path"], spec.run)] = KnownVideo(content=file["content"], seconds=file["seconds"])
         return videos
 
-    recordings = listed_recordings(spec.manifest)
-    coded_files = {file for one in recordings.values() if one.annotated for file in one.observation.files}
-    for recording in recordings.values():
+    return recorded_files(spec.run, listed_recordings(spec.manifest).values())
+
+
+def recorded_files(run: Path, recordings: Collection[Recording]) -> dict[str, KnownVideo]:
+    """Describe the files of recordings by their stored paths."""
+    coded_files = {file for one in recordings if one.annotated for file in one.observation.files}
+    videos = {}
+    for recording in recordings:
         for path, file in zip(recording.observation.files, recording.videos, strict=True):
             video = KnownVideo(content=file.content, seconds=file.seconds, size=file.size, is_coded=path in coded_files)
-            videos[stored_path(path, spec.run)] = video
+            videos[stored_path(path, run)] = video
     return videos
 
 

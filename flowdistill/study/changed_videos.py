@@ -33,7 +33,7 @@ def describe_file(content: str, probe: Probe) -> KnownVideo:
 
 
 def check_changes(run: Path, videos: Mapping[str, KnownVideo]) -> None:
-    """Compare the videos of a fit with those of the last fit.
+    """Compare the current videos of a run with those of the last fit.
 
     Raises:
         UserError: If a video that was coded in ``review`` has been replaced, or if the labels of a recording now lead

@@ -594,6 +594,18 @@ def test_a_coded_video_that_was_replaced_in_place_keeps_its_coding_from_the_new_
 
 
 @pytest.mark.slow
+def test_the_results_notice_that_a_video_of_the_label_file_has_been_replaced(caplog) -> None:
+    check(write_labels(Path("events.csv"), BOUTS))
+    caplog.clear()
+    load_results("run")
+    assert "a.mp4" not in caplog.text
+
+    write_recording("videos/a.mp4", 7)
+    load_results("run")
+    assert "a.mp4" in caplog.text
+
+
+@pytest.mark.slow
 def test_videos_on_two_drives_are_relinked_one_drive_at_a_time() -> None:
     bouts = {}
     for drive, name in [("d", "a"), ("e", "b")]:

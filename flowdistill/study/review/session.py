@@ -15,6 +15,7 @@ import pandas as pd
 
 from flowdistill.fitting.evaluation import read_results
 from flowdistill.fitting.history import current_model
+from flowdistill.fitting.known_videos import recorded_files
 from flowdistill.fitting.run_state import current_dataset, inputs_version, is_up_to_date, open_run
 from flowdistill.fitting.status import clear_fit_status, read_fit_status
 from flowdistill.labels.paths import VideoIndex, label_folders
@@ -22,6 +23,7 @@ from flowdistill.labels.scan import EXPORT_COLUMN
 from flowdistill.runs.layout import RunLayout
 from flowdistill.runs.spec import run_layout
 from flowdistill.runs.trust import check_editable
+from flowdistill.study.changed_videos import check_changes
 from flowdistill.study.codings.base import MISSING_CLASS_WARNING, Codings
 from flowdistill.study.codings.edits import CONFLICT_ACTIONS, STUDY_ACTIONS, Edit, to_csv
 from flowdistill.study.codings.recordings import UNNAMED
