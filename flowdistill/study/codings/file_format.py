@@ -91,8 +91,6 @@ class ClassStyle(_Model):
 class Settings(_Record):
     """The choices that concern the whole study."""
 
-    model_config = ConfigDict(extra="ignore")
-
     kind: Literal["study"] = "study"
     styles: dict[str, ClassStyle] = {}
     defined: Labels = ()
