@@ -236,7 +236,7 @@ class Server:
                 gigabytes = max(gigabytes, peak_gigabytes(fit))
             time.sleep(1)
             training = json.loads(self.request("retrain"))
-        if training["stage"] != "finished":
+        if training["phase"] != "finished":
             sys.exit(f"Retrain failed:\n{training['log']}")
         return round(sum(self.process.cpu_times()[2:4]) - before, 1), gigabytes
 

@@ -206,7 +206,7 @@ def test_retrain_and_its_workers_ignore_the_working_folder(
     plant_code(run / "flowdistill.py", tmp_path)
     (run / "cache" / "probes.jsonl").unlink()
     monkeypatch.chdir(run)
-    assert retrain(Session(run))["stage"] == "finished"
+    assert retrain(Session(run))["phase"] == "finished"
 
 
 def test_the_process_pools_of_a_script_ignore_the_working_folder(run: Path, tmp_path: Path) -> None:

@@ -259,7 +259,7 @@ def test_a_canceled_retraining_hides_neither_the_old_model_nor_a_later_one(folde
     while training["is_running"]:
         time.sleep(0.1)
         training = client.get("/token/retrain").json
-    assert training["stage"] == "interrupted"
+    assert training["phase"] == "interrupted"
     assert client.get("/token/state").json["is_stale"]
 
     fit(folder / "run", cores=1)

@@ -365,7 +365,7 @@ def test_only_one_retraining_runs_at_a_time_and_its_outcome_is_reported(
     client = Client(run)
 
     def status(training: dict[str, Any]) -> tuple[bool, str]:
-        return training["is_running"], training["stage"]
+        return training["is_running"], training["phase"]
 
     script = run / "python"
     script.write_text("#!/bin/sh\nexec sleep 60\n")

@@ -311,7 +311,7 @@ def test_review_can_cancel_and_restart_training_and_exits_on_ctrl_c(project: Pat
         request("POST", "retrain")
         wait_until(lambda: request("GET", "retrain")["log"])
         fit_processes = set(psutil.Process(server.pid).children(recursive=True)) - others
-        assert fit_processes and request("POST", "cancel")["stage"] == "interrupted"
+        assert fit_processes and request("POST", "cancel")["phase"] == "interrupted"
         wait_until(lambda: all(map(has_exited, fit_processes)), 60)
         assert list(saved_models(project / "run")) == [1]
 

@@ -463,6 +463,8 @@ class Session:
         """Return the results of a study of recordings, or a table with one row per clip."""
         self.refresh()
         self.check_conflicts()
+        if isinstance(self.labels, Recordings):
+            check_changes(self.run, recorded_files(self.run, self.labels.codings.recordings()))
         results = self.labels.results()
         if (
             isinstance(results, StudyResults)
@@ -522,7 +524,7 @@ class Session:
     def training(self) -> dict[str, Any]:
         """Return the status of the latest retraining, in the format of ``Training`` in ``static/types.d.ts``."""
         if self._fit is None:
-            return {"is_running": False, "stage": "idle", "log": ""}
+            return {"is_running": False, "phase": "idle", "log": ""}
         is_running = self._fit.poll() is None
         status = read_fit_status(self.run) or JobStatus("fit", phase="checking")
         # A process that was killed could not report how it ended.
@@ -530,7 +532,7 @@ class Session:
             status = JobStatus("fit", phase="interrupted" if self._is_canceled else "failed")
         return {
             "is_running": is_running,
-            "stage": status.phase,
+            "phase": status.phase,
             "done": status.count,
             "total": status.total,
             "seconds_left": status.seconds_left,

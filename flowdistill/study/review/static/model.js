@@ -93,7 +93,7 @@ function drawModel() {
 }
 
 /** @param {Training} training */
-function describe({ stage, seconds_left, message }) {
+function describe({ phase, seconds_left, message }) {
   const timeLeft = seconds_left ? `, about ${clock(seconds_left)} left` : "";
   return {
     checking: "Checking the videos and labels… You can keep working.",
@@ -103,14 +103,14 @@ function describe({ stage, seconds_left, message }) {
     needs_labels: `More labels are needed. ${message}`,
     interrupted: "Training was canceled.",
     failed: `Training failed. ${message || "See the log for details."} Your labels are saved.`,
-  }[stage];
+  }[phase];
 }
 
 /** @param {Training} training */
 function drawTraining(training) {
   isTraining = training.is_running;
-  byId("training").hidden = training.stage === "idle";
-  byId("training").dataset.stage = training.stage;
+  byId("training").hidden = training.phase === "idle";
+  byId("training").dataset.phase = training.phase;
   byId("training-state").textContent = describe(training);
   byId("cancel").hidden = !isTraining;
   byId("retrain", HTMLButtonElement).disabled = isTraining;
@@ -143,7 +143,7 @@ export async function followTraining(training) {
     }, { always: true, keepsPlayhead: true });
     drawTraining(training);
   } catch (error) {
-    drawTraining({ ...training, is_running: false, stage: "idle" });
+    drawTraining({ ...training, is_running: false, phase: "idle" });
     showError(error);
   }
 }

@@ -76,14 +76,14 @@ function coderColumn(name) {
 function listColumns(coders) {
   const sheetNames = new Set(state.recordings.flatMap((entry) => entry.columns.map(([name]) => name)));
   const subject = (entry) => entry.subject;
-  const stage = (entry) => isDone(entry) ? "done" : entry.done > 0 ? "started" : "not started";
+  const status = (entry) => isDone(entry) ? "done" : entry.done > 0 ? "started" : "not started";
   return [
     { id: "name", title: "Recording", value: (entry) => entry.name, cell: linkTo },
     ...(state.is_blind ? [] : [{ id: "subject", title: "Subject", value: subject, category: subject }]),
     ...[...sheetNames].map(sheetColumn),
     { id: "duration", title: "Duration", value: (entry) => entry.duration, cell: (entry) => clock(entry.duration) },
     { id: "bouts", title: "Bouts", value: (entry) => entry.num_events },
-    { id: "progress", title: "Progress", value: (entry) => entry.done, cell: progressOf, category: stage },
+    { id: "progress", title: "Progress", value: (entry) => entry.done, cell: progressOf, category: status },
     ...coders.map(coderColumn),
   ];
 }

@@ -105,7 +105,7 @@ export interface State {
 /** The response of `Session.training`. */
 export interface Training {
   is_running: boolean;
-  stage: "idle" | "checking" | "features" | "training" | "finished" | "needs_labels" | "failed" | "interrupted";
+  phase: "idle" | "checking" | "features" | "training" | "finished" | "needs_labels" | "failed" | "interrupted";
   done?: number;
   total?: number;
   seconds_left?: number;
