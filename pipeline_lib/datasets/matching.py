@@ -225,7 +225,7 @@ class FileIndex:
         """Describe the index for error messages: its size and an example path."""
         noun = "folder" if self.folders else "video"
         if not self.num_files:
-            return f"no {noun} lies there"
+            return "no folder lies there" if self.folders else "no video lies there; for frames, set `frame_folders`"
         return f"{self.num_files:,} {noun}(s) found, e.g. {next(iter(self._paths))}"
 
     def find(self, name: str, labels: Sequence[str] = ()) -> str | None:

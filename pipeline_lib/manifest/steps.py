@@ -94,6 +94,10 @@ def _reason(video: ListedVideo, probe: Probe, dataset: DatasetConfig) -> str:
             return f"counts disagree: {video.num_frames} in the list, {probe.num_frames} frames in the folder"
     if probe.num_frames is not None and probe.num_frames < dataset.min_frames:
         return f"too short: {counted(probe.num_frames, 'frame')}, {dataset.min_frames} are needed"
+    if dataset.format_entry.often_pretrimmed and dataset.frame_folders and probe.seconds:
+        assert video.start is not None and video.end is not None
+        if video.end - video.start + 2 <= probe.seconds < video.end - 2:
+            return f"wrong rate: at this `fps` it lasts {probe.seconds:.0f} s, unlike a movie or its annotated part"
     is_segment = video.trim and not dataset.format_entry.often_pretrimmed
     reason = _short_part(video, probe, dataset.min_frames) if is_segment else ""
     if reason:
@@ -197,8 +201,8 @@ def check_recorded_rates(name: str, videos: Iterable[ListedVideo], dataset: Data
     if wrong:
         raise UserError(
             f"datasets.{name}.fps is {dataset.fps:g}, but these folders were written at another rate: "
-            f"{first_few(wrong)}. Set it to their rate. If their rates differ, remove it, or write all folders again "
-            f"with `--fps {dataset.fps:g} --frames --overwrite`."
+            f"{first_few(wrong)}. Set it to their rate. If their rates differ, write all folders again with "
+            f"`--fps {dataset.fps:g} --frames --overwrite`."
         )
 
 

@@ -448,6 +448,10 @@ def test_avas_frames_start_at_the_fifteenth_minute(tmp_path):
     boxes = pq.read_table(Layout(tmp_path / "output").manifest_folder(NAME) / BOXES)
     assert boxes["time"].to_pylist() == [902.0, 902.0]
 
+    # At too low a rate, the frames would pass for a whole movie, and be cut again.
+    with pytest.raises(UserError, match="fps"):
+        stored_indices(settings | {"fps": 60 / 1081}, tmp_path / "slow")
+
 
 def test_jhmdbs_frames_are_never_confused_with_its_flow_images(media, tmp_path):
     names = [(media / "jhmdb/splits" / f"{subset}1.txt").read_text().split()[0] for subset in ("train", "test")]
