@@ -120,7 +120,7 @@ soak: $(STAMP) ## the same tests with larger counts (many kills, many seeds); ho
 	@PATH="$(CURDIR)/$(BIN):$$PATH" pytest --soak --timeout 7200
 
 # The others train on whole datasets, for up to several hours each (docs/results.md): accuracy, d3d_datasets, detection on JHMDB,
-# familiarity, labeling and timeline. calibration and checking need their runs, and readme_figure needs its videos.
+# encoders, familiarity, labeling and timeline. calibration, checking and forest_plot need their runs, and readme_figure needs its videos.
 BENCHMARKS := camera checksums dag flow_command flow_stage frames heads loader loader_memory \
 	manifest predict probes raft scenes scores training_loader training_pass training_step tvl1
 

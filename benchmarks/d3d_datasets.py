@@ -3,7 +3,7 @@
     python benchmarks/d3d_datasets.py tune      # try the learning rates on training clips of JHMDB
     python benchmarks/d3d_datasets.py power     # the expected width of the interval, from the folds alone
     python benchmarks/d3d_datasets.py run       # about 8 CPU hours
-    python benchmarks/d3d_datasets.py report    # the table and the forest plot, once every fold has finished
+    python benchmarks/d3d_datasets.py report    # the table of docs/results.md, once every fold has finished
 
 docs/results.md states the protocol. `run` records the outcome of each finished fold in benchmarks/results, and skips
 the folds that are recorded there. You can therefore commit a part of the results, and continue on another machine.
@@ -22,7 +22,6 @@ import pandas as pd
 from accuracy import DATASETS, FLOWDISTILL, MEDIA, listings
 from common import log, machine
 from distillation import markdown_table, update_page
-from matplotlib.figure import Figure
 from scipy.special import ndtri
 
 from flowdistill.workflow.distill_config import FILE_NAME, TARGET
@@ -31,7 +30,6 @@ from pipeline_lib.artifacts.checksums import digest
 from pipeline_lib.artifacts.stage import read_sidecar
 from pipeline_lib.metrics.intervals import Difference, ResampledGroups, difference_of_videos
 from pipeline_lib.orchestration.plan import Plan, load_plan
-from pipeline_lib.report.plotting import COLORS, save_figure, styled
 from pipeline_lib.report.results import signed
 from pipeline_lib.tasks.classification.predictions import SOFTMAX
 from pipeline_lib.tasks.classification.scores import ScoreFile
@@ -216,23 +214,6 @@ def gains_of(outcomes: Mapping[str, pd.DataFrame], model: str) -> dict[str, Diff
     return gains | {"mean": Difference.of_splits(list(gains.values()))}
 
 
-@styled
-def forest_plot(gains: Mapping[str, Mapping[str, Difference]]) -> Figure:
-    """Plot each student's gain over the baseline with its interval, in one row per dataset."""
-    figure = Figure(figsize=(7, 4.5))
-    axes = figure.subplots()
-    for offset, color, (model, differences) in zip((-0.15, 0.15), COLORS, gains.items(), strict=False):
-        means, lows, highs = 100 * np.array([(gain.mean, gain.low, gain.high) for gain in differences.values()]).T
-        rows = np.arange(len(differences)) + offset
-        axes.errorbar(means, rows, xerr=[means - lows, highs - means], fmt="o", color=color, label=MODELS[model])
-        axes.set_yticks(range(len(differences)), list(differences))
-    axes.axvline(0, color="gray", linewidth=1)
-    axes.invert_yaxis()
-    axes.set_xlabel("Top-1 accuracy minus the baseline's, in points (95% interval)")
-    axes.legend()
-    return figure
-
-
 def results_table(outcomes: Mapping[str, pd.DataFrame], gains: Mapping[str, Mapping[str, Difference]]) -> str:
     columns = {"majority": "Majority class"} | MODELS
     accuracies = pd.DataFrame({dataset: 100 * videos[list(columns)].mean() for dataset, videos in outcomes.items()})
@@ -249,11 +230,10 @@ def results_table(outcomes: Mapping[str, pd.DataFrame], gains: Mapping[str, Mapp
 
 
 def report(media: Path) -> None:
-    """Update the table, the costs and the forest plot in docs/results.md."""
+    """Update the table and the costs in docs/results.md."""
     results = read_results()
     outcomes = {dataset: outcomes_of(media, dataset, results) for dataset in DATASETS}
     gains = {model: gains_of(outcomes, model) for model in STUDENTS}
-    save_figure(REPOSITORY / "docs/images/d3d_datasets.png", forest_plot(gains))
 
     hours = pd.DataFrame([record["cpu_seconds"] for record in results.values()]).sum() / 3600
     costs = (
@@ -261,10 +241,7 @@ def report(media: Path) -> None:
         f"{hours[STUDENTS[0]]:.1f} for the D3D students, and {hours['stem'] + hours['two_phase']:.1f} for both phases "
         "of the two-phase students."
     )
-    figure = "![The gain of each student over the baseline on each dataset](images/d3d_datasets.png)"
-    update_page(
-        "results.md", "benchmarks/d3d_datasets.py", "\n\n".join([results_table(outcomes, gains), figure, costs])
-    )
+    update_page("results.md", "benchmarks/d3d_datasets.py", "\n\n".join([results_table(outcomes, gains), costs]))
 
 
 def main() -> None:
