@@ -161,7 +161,7 @@ def test_an_interrupted_job_is_not_reported_as_failed(project: Project, tmp_path
     shutil.rmtree(project.output / FLOW)
     with open(tmp_path / "log", "w") as log, project.start("demo/flow", output=log, cold=True) as run:
         status_file = project.output / ".jobs" / FLOW / "000.h5/status.json"
-        wait_for(lambda: "outcome" not in json.loads(status_file.read_bytes()), 300)
+        wait_for(lambda: not json.loads(status_file.read_bytes())["outcome"], 300)
         run.send_signal(signal.SIGINT)
         assert run.wait(120) != 0
     flow = stages(project)[FLOW]

@@ -17,7 +17,7 @@ from pympi.Elan import Eaf
 from study_files import scan_dataset
 
 from flowdistill.__main__ import main
-from flowdistill.fitting.run_state import open_run
+from flowdistill.api.runs import open_run
 from flowdistill.frames.reader import packet_timing
 from flowdistill.labels.formats import read_rows
 from flowdistill.labels.inventory import build_inventory
