@@ -1,5 +1,6 @@
 """Set up a process that runs a job of the workflow or a command."""
 
+import atexit
 import errno
 import gc
 import io
@@ -50,6 +51,13 @@ class _LossyFile(io.FileIO):
             return len(data)
 
 
+def _hide_leak_reports() -> None:
+    """Close the standard error if Triton is loaded, which lists the objects that ``gc.freeze`` has kept as leaks."""
+    if "triton" in sys.modules:
+        sys.stderr.flush()
+        os.dup2(os.open(os.devnull, os.O_WRONLY), 2)
+
+
 def run_and_exit(main: Callable[[], int]) -> NoReturn:
     """Run ``main`` as the only task of this process, and exit with the status that it returns."""
     prepare_console()
@@ -59,6 +67,8 @@ def run_and_exit(main: Callable[[], int]) -> NoReturn:
         sys.stderr = io.TextIOWrapper(log, sys.stderr.encoding, "backslashreplace", line_buffering=True)
     sys.excepthook = _print_uncaught
     sys.unraisablehook = _repeat_interrupt
+    # Exit handlers run in reverse order, so this one follows all that `main` registers.
+    atexit.register(_hide_leak_reports)
 
     # Importing torch creates a million objects, which the default threshold scans many times.
     gc.set_threshold(50_000)
