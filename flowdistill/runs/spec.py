@@ -109,8 +109,8 @@ class HeadOptions(Section):
     this value if the training videos are diverse. This suits cheap measurements, since the encoder then always runs,
     unless the output is ``auxiliary``."""
     min_support: float = 0.0
-    """With ``tolerance``, a training sample counts only if at least this fraction of all samples is that close to it.
-    Use this for a measurement that is 0 when it fails. It is then ignored if it fails often in the training videos."""
+    """With ``tolerance``, a training sample counts only if at least this fraction of all samples lies within half
+    that distance. Use this for a measurement that is 0 when it fails. It is ignored if it often fails in training."""
     masked: bool = False
     """With ``tolerance``, the last value of the output is a mask. A sample is checked only if it is 1, but all training
     samples serve as references. The output is ignored unless the mask is 1 in most samples of some class."""

@@ -140,6 +140,7 @@ def disturbed_trials(draw: st.DrawFn) -> Trial:
 @given(disturbed_trials())
 @example(Trial(20, objects=(OBJECTS[0], 75 + 20j)))
 @example(Trial(21, disturbance="dark", start=10, end=12))
+@example(Trial(79, disturbance="bumped", start=16, end=27))
 @example(Trial(22, seconds=260, first_stay=255))
 def test_a_disturbed_trial_is_right_or_flagged(study: Path, trial: Trial) -> None:
     table, warnings = score(study, trial)

@@ -62,16 +62,16 @@ def fit_radius(
         features: The features (N, D) of the training samples.
         groups: The group of each sample, of shape (N,).
         tolerance: The minimum radius. The radius can grow to twice this value if the groups differ from each other.
-        min_support: The fraction of the samples that must lie within ``tolerance`` of a reference, as for a core point
-            of DBSCAN. It keeps the failures of a measurement in the training videos from becoming familiar. A sample
-            whose first value is 0 then counts as a failure too.
+        min_support: The fraction of the samples that must lie within half the ``tolerance`` of a reference, as for a
+            core point of DBSCAN. It keeps the failures of a measurement in the training videos from becoming familiar.
+            A sample whose first value is 0 then counts as a failure too.
 
     Returns:
         The detector, or None if ``min_support`` is set and the measurement is too erratic to be checked.
     """
     is_reference = np.ones(len(features), bool)
     if min_support:
-        is_reference = (cdist(features, features) <= tolerance).mean(axis=1) >= min_support
+        is_reference = (cdist(features, features) <= tolerance / 2).mean(axis=1) >= min_support
         # If an empty scene could be a reference, the rare visits of a subject would be flagged.
         is_reference &= features[:, 0] != 0
     references = features[is_reference]
