@@ -30,7 +30,7 @@ FIT = ("fit", "my clips", "-o", "my run", "--backbone", "none")
 POOL_SCRIPT = """
 import signal
 import flowdistill
-from flowdistill.fitting import extract
+from flowdistill.fitting.features import extract
 
 signal.signal(signal.SIGINT, signal.default_int_handler)
 extract.MIN_WORK_PER_PROCESS["clips"] = 1

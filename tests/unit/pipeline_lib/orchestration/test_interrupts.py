@@ -10,7 +10,7 @@ import pytest
 # This process waits for its job after an interrupt, as Snakemake does. It also has a child that is not a job.
 SCRIPT = '''
 import subprocess, sys, time
-from pipeline_lib.orchestration import interrupts
+from pipeline_lib.orchestration.runtime import interrupts
 interrupts.PATIENCE_SECONDS, interrupts.LIMIT_SECONDS = 0.1, 0.6
 interrupts.end_jobs_on_interrupt()
 body = """import signal, subprocess, sys, time
