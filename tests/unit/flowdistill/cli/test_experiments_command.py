@@ -27,7 +27,8 @@ def test_every_configured_experiment_is_listed(repository: Path, capsys: pytest.
         if not name.startswith("_")
     }
     entries = {entry["name"]: entry for entry in listed(repository, capsys)}
-    assert set(entries) == written
+    assert {name for name in entries if not name.startswith("distill_")} == written
+    assert entries["distill_shapes_teacher"]["modality"] == "flow"
     student = entries["d3d_k400"]
     assert (student["stage"], student["dataset"], student["model"], student["recipe"]) == (
         "distill",
@@ -67,8 +68,8 @@ def test_overlays_apply_and_unknown_names_are_refused(
     repository: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     overlay = tmp_path / "my.yaml"
-    overlay.write_text("experiments: {d3d_demo: {recipe: d3d}}\n")
-    assert listed(repository, capsys, "d3d_demo", "--configfile", str(overlay))[0]["recipe"] == "d3d"
+    overlay.write_text("experiments: {baseline_demo: {recipe: d3d}}\n")
+    assert listed(repository, capsys, "baseline_demo", "--configfile", str(overlay))[0]["recipe"] == "d3d"
     assert main(["list", "experiments", "--project", str(repository), "d3d_dmeo"]) == 2
     assert "`d3d_demo`" in capsys.readouterr().err
 
