@@ -11,23 +11,32 @@ STAMP := .venv/.installed
 # A crashed worker ends the run, because xdist can wait forever for its replacement.
 PYTEST = PATH="$(CURDIR)/$(BIN):$$PATH" pytest --numprocesses $(PROCESSES) --dist loadscope --max-worker-restart 0
 
+COMMA := ,
 DENO := DENO_NO_UPDATE_CHECK=1 $(BIN)/deno
 # If .venv has been partly deleted, its Python is the system's, and pip must not install anything there.
 PIP := $(BIN)/python -m pip install --quiet --disable-pip-version-check --require-virtualenv
+UV := $(BIN)/python -m uv pip install --quiet --python $(BIN)/python
+
+# uv is several times faster than pip, but it does not read pip's configuration, such as the address of a mirror.
+define install
+	@echo "Installing $(1) into .venv"
+	@$(PIP) --constraint constraints.txt uv && $(UV) --constraint constraints.txt --editable '$(1)' || { \
+		echo "uv has failed, so pip takes over." >&2; \
+		$(PIP) --upgrade pip && $(PIP) --constraint constraints.txt --editable '$(1)'; }
+endef
 
 # pip is the last file of a new environment, so an attempt that failed (Debian without python3-venv) is repeated.
 $(BIN)/pip:
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' || \
 		{ echo "$(PYTHON) is not Python 3.11 or newer. Name one that is: make install PYTHON=python3.12" >&2; exit 1; }
 	$(PYTHON) -m venv .venv
-	$(PIP) --upgrade pip
 
 $(BIN)/flowdistill: constraints.txt pyproject.toml | $(BIN)/pip
-	$(PIP) --constraint constraints.txt --editable .
+	$(call install,.)
 	@touch $@
 
 $(STAMP): constraints.txt pyproject.toml | $(BIN)/pip
-	$(PIP) --constraint constraints.txt --editable '.[dev,download]'
+	$(call install,.[dev$(COMMA)download])
 	@touch $@
 
 .PHONY: help
@@ -105,7 +114,7 @@ test: ## lint and the fast tests, as CI runs them; at most 12 minutes on 2 cores
 
 .PHONY: test-all
 test-all: lint ## lint and all tests but the soak tests; for the SLURM tests, run tests/slurm/start.sh first
-	@$(PIP) --constraint constraints.txt --editable '.[mlflow,wandb]'
+	$(call install,.[mlflow$(COMMA)wandb])
 	@sinfo > /dev/null 2>&1 || echo "The SLURM tests will be skipped. To run them, start SLURM as root: tests/slurm/start.sh" >&2
 	@$(PYTEST) -m "not soak"
 
