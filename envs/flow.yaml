@@ -6,45 +6,45 @@ dependencies:
 - pip:
   - Jinja2==3.1.6
   - MarkupSafe==3.0.4
-  - PyYAML==6.0.3
-  - annotated-types==0.8.0
-  - cuda-bindings==13.5.0
-  - cuda-pathfinder==1.9.0
-  - cuda-toolkit==13.0.2
-  - filelock==4.2.11
+  - PyYAML==6.0.5
+  - annotated-types==0.9.0
+  - cuda-bindings==13.5.1
+  - cuda-pathfinder==1.10.2
+  - cuda-toolkit==13.2.2
+  - filelock==4.7.0
   - fsspec==2026.9.0
   - h5py==3.16.0
-  - imageio-ffmpeg==0.8.1
+  - imageio-ffmpeg==0.8.2
   - llvmlite==0.50.0
   - mpmath==1.3.0
   - networkx==3.6.1
   - numba==0.68.1
   - numpy==2.4.6
-  - nvidia-cublas==13.1.1.3
-  - nvidia-cuda-cupti==13.0.85
-  - nvidia-cuda-nvrtc==13.0.88
-  - nvidia-cuda-runtime==13.0.96
-  - nvidia-cudnn-cu13==9.20.0.48
-  - nvidia-cufft==12.0.0.61
-  - nvidia-cufile==1.15.1.6
-  - nvidia-curand==10.4.0.35
-  - nvidia-cusolver==12.0.4.66
-  - nvidia-cusparse==12.6.3.3
+  - nvidia-cublas==13.4.1.3
+  - nvidia-cuda-cccl==13.3.5.0.6
+  - nvidia-cuda-cupti==13.2.86
+  - nvidia-cuda-nvrtc==13.2.86
+  - nvidia-cuda-runtime==13.2.86
+  - nvidia-cudnn-cu13==9.26.0.51
+  - nvidia-cufft==12.2.0.57
+  - nvidia-cufile==1.17.1.22
+  - nvidia-cusolver==12.2.0.11
+  - nvidia-cusparse==12.7.10.12
   - nvidia-cusparselt-cu13==0.8.1
-  - nvidia-nccl-cu13==2.29.7
-  - nvidia-nvjitlink==13.0.88
-  - nvidia-nvshmem-cu13==3.4.5
-  - nvidia-nvtx==13.0.85
-  - opencv-contrib-python-headless==5.0.0.93
+  - nvidia-nccl-cu13==2.30.7
+  - nvidia-nvjitlink==13.5.79
+  - nvidia-nvshmem-cu13==3.7.2
+  - nvidia-nvtx==13.2.86
+  - opencv-contrib-python-headless==5.1.0.95
   - pillow==13.0.0
-  - pyarrow==26.0.1
-  - pydantic==2.14.3
-  - pydantic_core==2.50.4
+  - pyarrow==27.0.0
+  - pydantic==2.14.4
+  - pydantic_core==2.50.5
   - simplejpeg==1.9.0
   - sympy==1.14.0
-  - torch==2.12.1
-  - torchvision==0.27.1
-  - tqdm==4.70.1
-  - triton==3.7.1
+  - torch==2.15.0
+  - torchvision==0.29.2
+  - tqdm==4.70.2
+  - triton==3.9.0
   - typing-inspection==0.4.5
   - typing_extensions==4.16.0

@@ -6,22 +6,21 @@ dependencies:
 - pip:
   - Jinja2==3.1.6
   - MarkupSafe==3.0.4
-  - PyYAML==6.0.3
-  - annotated-types==0.8.0
-  - av==18.1.0
+  - PyYAML==6.0.5
+  - annotated-types==0.9.0
+  - av==18.1.1
   - ffmpeg-python==0.2.0
   - future==1.0.0
   - h5py==3.16.0
-  - imageio-ffmpeg==0.8.1
+  - imageio-ffmpeg==0.8.2
   - numpy==2.4.6
-  - opencv-contrib-python-headless==5.0.0.93
-  - pyarrow==26.0.1
-  - pydantic==2.14.3
-  - pydantic_core==2.50.4
-  - pympi-ling==1.71
+  - opencv-contrib-python-headless==5.1.0.95
+  - pyarrow==27.0.0
+  - pydantic==2.14.4
+  - pydantic_core==2.50.5
   - scipy==1.17.1
   - simplejpeg==1.9.0
   - tabulate==0.10.0
-  - tqdm==4.70.1
+  - tqdm==4.70.2
   - typing-inspection==0.4.5
   - typing_extensions==4.16.0

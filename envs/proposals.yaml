@@ -6,71 +6,71 @@ dependencies:
 - pip:
   - Jinja2==3.1.6
   - MarkupSafe==3.0.4
-  - PyYAML==6.0.3
-  - Pygments==2.21.0
+  - PyYAML==6.0.5
+  - Pygments==2.21.1
   - annotated-doc==0.0.7
-  - annotated-types==0.8.0
-  - anyio==4.16.0
-  - av==18.1.0
+  - annotated-types==0.9.0
+  - anyio==4.17.0
+  - av==18.1.1
   - click==8.5.1
-  - cuda-bindings==13.5.0
-  - cuda-pathfinder==1.9.0
-  - cuda-toolkit==13.0.2
-  - filelock==4.2.11
+  - cuda-bindings==13.5.1
+  - cuda-pathfinder==1.10.2
+  - cuda-toolkit==13.2.2
+  - filelock==4.7.0
   - fsspec==2026.9.0
   - h11==0.16.0
   - h5py==3.16.0
   - hf-xet==1.8.2
-  - httpcore2==2.18.1
-  - httpx2==2.18.1
-  - huggingface_hub==2.8.0
-  - idna==3.20
-  - imageio-ffmpeg==0.8.1
+  - httpcore2==2.18.4
+  - httpx2==2.18.4
+  - huggingface_hub==2.9.0
+  - idna==3.22
+  - imageio-ffmpeg==0.8.2
   - kernels==0.19.3
   - markdown-it-py==4.4.0
   - mdurl==0.1.2
   - mpmath==1.3.0
   - networkx==3.6.1
   - numpy==2.4.6
-  - nvidia-cublas==13.1.1.3
-  - nvidia-cuda-cupti==13.0.85
-  - nvidia-cuda-nvrtc==13.0.88
-  - nvidia-cuda-runtime==13.0.96
-  - nvidia-cudnn-cu13==9.20.0.48
-  - nvidia-cufft==12.0.0.61
-  - nvidia-cufile==1.15.1.6
-  - nvidia-curand==10.4.0.35
-  - nvidia-cusolver==12.0.4.66
-  - nvidia-cusparse==12.6.3.3
+  - nvidia-cublas==13.4.1.3
+  - nvidia-cuda-cccl==13.3.5.0.6
+  - nvidia-cuda-cupti==13.2.86
+  - nvidia-cuda-nvrtc==13.2.86
+  - nvidia-cuda-runtime==13.2.86
+  - nvidia-cudnn-cu13==9.26.0.51
+  - nvidia-cufft==12.2.0.57
+  - nvidia-cufile==1.17.1.22
+  - nvidia-cusolver==12.2.0.11
+  - nvidia-cusparse==12.7.10.12
   - nvidia-cusparselt-cu13==0.8.1
-  - nvidia-nccl-cu13==2.29.7
-  - nvidia-nvjitlink==13.0.88
-  - nvidia-nvshmem-cu13==3.4.5
-  - nvidia-nvtx==13.0.85
+  - nvidia-nccl-cu13==2.30.7
+  - nvidia-nvjitlink==13.5.79
+  - nvidia-nvshmem-cu13==3.7.2
+  - nvidia-nvtx==13.2.86
   - packaging==25.0
-  - pandas==3.1.1
+  - pandas==3.1.2
   - pillow==13.0.0
-  - pyarrow==26.0.1
-  - pydantic==2.14.3
-  - pydantic_core==2.50.4
+  - pyarrow==27.0.0
+  - pydantic==2.14.4
+  - pydantic_core==2.50.5
   - python-dateutil==4.0.0
-  - regex==2026.12.10
+  - regex==2026.12.32
   - rich==15.0.0
   - safetensors==0.8.0
   - scipy==1.17.1
   - shellingham==1.5.4
   - simplejpeg==1.9.0
   - sympy==1.14.0
-  - timm==1.0.31
+  - timm==1.0.32
   - tokenizers==0.23.3
   - tomlkit==0.15.3
-  - torch==2.12.1
-  - torchvision==0.27.1
-  - tqdm==4.70.1
+  - torch==2.15.0
+  - torchvision==0.29.2
+  - tqdm==4.70.2
   - transformers==5.27.1
-  - triton==3.7.1
+  - triton==3.9.0
   - truststore==0.10.5
-  - typer==0.29.5
+  - typer==0.34.0
   - typing-inspection==0.4.5
   - typing_extensions==4.16.0
   - tzdata==2026.6
