@@ -33,7 +33,8 @@ def build() -> Path:
     folder = private_folder() / f"simulated-gpu-{version('torch')}-{key}"
     if not folder.exists():
         site = Path(distribution("torch").locate_file(""))
-        symbols = subprocess.check_output(["nm", "-Du", *site.glob("torch/lib/lib*.so"), site / "torchvision/_C.so"])
+        libraries = [*site.glob("torch/lib/lib*.so"), *site.glob("torchvision/_C*.so")]
+        symbols = subprocess.check_output(["nm", "-Du", *libraries])
         symbols += (site / "triton/backends/nvidia/driver.c").read_bytes() + b" cuInit nvmlInit "
         symbols += b" ".join(re.findall(rb"nvml[A-Z]\w+", (site / "torch/lib/libc10_cuda.so").read_bytes()))
         names = set(re.findall(r"\b(?:cu|cuda|__cuda|cublas|cudnn|nccl|nvml)[A-Z]\w+", symbols.decode()))
