@@ -131,8 +131,11 @@ class GraphedPass:
                 with torch.cuda.stream(self._stream):
                     # Warm up, because cuDNN's search for kernels and torch.compile cannot be captured.
                     self._run(inputs)
+                    # The capture itself cannot be checked, because PyTorch synchronizes to set up its RNG state.
+                    with _no_host_sync():
+                        self._run(inputs)
                     # `thread_local` lets the loader's and NCCL's threads keep calling CUDA.
-                    with torch.cuda.graph(graph, self._pool, self._stream, "thread_local"), _no_host_sync():
+                    with torch.cuda.graph(graph, self._pool, self._stream, "thread_local"):
                         return _CapturedGraph(graph, inputs, self._run(inputs), set())
             finally:
                 torch.cuda.current_stream().wait_stream(self._stream)
@@ -161,7 +164,7 @@ def _flat(tensors: Iterable[Tensor]) -> Tensor:
 
 @contextmanager
 def _no_host_sync() -> Iterator[None]:
-    """Raise before a synchronization reaches CUDA, where it would leave the capture in a broken state."""
+    """Raise on a synchronization, which would leave a capture in a broken state."""
     with warnings.catch_warnings(action="ignore"):  # torch calls the mode a prototype.
         mode = torch.cuda.get_sync_debug_mode()
         torch.cuda.set_sync_debug_mode("error")

@@ -256,7 +256,7 @@ def test_a_graph_that_fails_or_differs_is_dropped_with_a_warning(plant, packed, 
     spec = on_cuda(specified(packed, steps=3, dropout=0.5, precision="float32"))
     on_gpus(training, on_cuda(spec, cuda_graph=False), packed.root, tmp_path / "eager")
     (result,) = on_gpus(training, spec, packed.root, tmp_path / "graph", plant)
-    assert result["captures"] == 1 and len(result["warnings"]) == 1
+    assert result["captures"] == (plant is not read_a_value) and len(result["warnings"]) == 1
     assert_same_training(tmp_path / "graph", tmp_path / "eager", 1e-5)
 
 
@@ -402,7 +402,8 @@ def test_a_hub_backbone_trains_as_on_the_cpu(family, world_size, packed, tmp_pat
     ranks = on_gpus(training, on_cuda(spec), packed.root, tmp_path / "gpu", world_size=world_size)
     assert losses(tmp_path / "gpu") == pytest.approx(losses(tmp_path / "cpu"), rel=0.05)
     # VideoMAE copies its position embeddings from the CPU in every pass.
-    assert all(result["captures"] == 1 and len(result["warnings"]) == (family == "videomae") for result in ranks)
+    expected = (0, 1) if family == "videomae" else (1, 0)
+    assert all((result["captures"], len(result["warnings"])) == expected for result in ranks)
 
 
 @pytest.mark.slow
@@ -412,7 +413,7 @@ def test_a_model_family_trains_at_full_size(name, packed, tmp_path):
     spec = tiny_teacher(packed, model={"name": name}, recipe=RECIPE | {"sampling": sampling, "steps": 1})
     (result,) = on_gpus(training, on_cuda(spec), packed.root, tmp_path, values=False)
     # torchvision's MViT computes the indices of its relative positions on the CPU.
-    assert result["captures"] == 1 and len(result["warnings"]) == ("mvit" in name)
+    assert (result["captures"], len(result["warnings"])) == ((0, 1) if "mvit" in name else (1, 0))
 
 
 # The flow stage
