@@ -79,7 +79,7 @@ def manifest_digests(folder: Path) -> dict[str, str]:
             contents[name] = [digest([summary.classes, summary.is_flip_safe, labels, boxes])]
 
     digests: dict[str, str] = {}
-    flow_digests = {}
+    flow_digests: dict[str, str] = {}
     for path in sorted((folder / SHARD_LISTS).glob("*.json")):
         videos = read_shard_list(path)
         digests |= {f"{part} of {path.stem}": value for part, value in _list_digests(videos).items()}
