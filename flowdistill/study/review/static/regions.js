@@ -82,11 +82,11 @@ async function saveRegions(forAll) {
     return;
   }
   const swapped = recording.regions.filter(([name, ...box]) =>
-    boxes.has(name) && overlap(box, boxes.get(name)) < MIN_OVERLAP
-    && drawn.some((other) => overlap(box, other) >= MIN_OVERLAP)
+    boxes.has(name) && overlap(box, boxes.get(name)) < MIN_OVERLAP &&
+    drawn.some((other) => overlap(box, other) >= MIN_OVERLAP)
   );
-  const warning = `The name ${swapped[0]?.[0]} has moved to another box. Bouts stay with their box, `
-    + "but the subjects in the sheet and the rows of label files follow the name.";
+  const warning = `The name ${swapped[0]?.[0]} has moved to another box. Bouts stay with their box, ` +
+    "but the subjects in the sheet and the rows of label files follow the name.";
   if (swapped.length > 0 && !(await ask({ title: "Swap the names?", text: warning, choices: ["Swap"] }))) {
     return;
   }
