@@ -60,6 +60,11 @@ def pytest_collection() -> Generator[None, object, object]:
         gc.enable()
 
 
+def pytest_unconfigure() -> None:
+    """Let the frozen objects be collected, because Triton reports them as leaks otherwise."""
+    gc.unfreeze()
+
+
 @pytest.fixture(scope="module", autouse=True)
 def shared_prober() -> Iterator[None]:
     """Probe videos in one long-lived worker, as on Windows and macOS, instead of in a new fork for every video.
