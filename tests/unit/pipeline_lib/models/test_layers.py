@@ -62,7 +62,7 @@ def test_a_resnet_difference_stem_has_the_same_scale_at_every_width(width: int, 
     ("name", "options"), [("i2d", {}), ("s3dg_paper", {}), ("s3dg_slim", {"stem_kernel": 1}), ("slow_r50", {})]
 )
 def test_a_2d_stem_cannot_be_initialized_as_differences(name: str, options: dict[str, int]) -> None:
-    with pytest.raises(UserError, match="convolution"):
+    with pytest.raises(UserError, match="stem_kernel"):
         small(name, stem_init="differences", **options)
 
 
