@@ -79,7 +79,7 @@ class _Connection:
             container.close()
             raise VideoError("it has no video")
         track = main_stream(container)
-        self.is_live = container.duration is None and container.size <= 0
+        self.is_live = container.duration is None and (container.size or 0) <= 0
         self.error = ""
 
         rates = (float(rate) for rate in (track.average_rate, track.guessed_rate) if rate and rate <= _MAX_CAMERA_FPS)
