@@ -21,6 +21,11 @@ def log(message: str) -> None:
     print(message, file=sys.stderr, flush=True)
 
 
+def read_results(path: Path) -> dict[str, Any]:
+    """Read the records of a resumable benchmark. They are empty before its first run."""
+    return json.loads(path.read_bytes()) if path.is_file() else {}
+
+
 def _processor() -> str:
     try:
         for line in Path("/proc/cpuinfo").read_text(encoding="utf-8").splitlines():

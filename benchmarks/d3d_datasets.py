@@ -10,7 +10,6 @@ the folds that are recorded there. You can therefore commit a part of the result
 """
 
 import argparse
-import json
 import subprocess
 import sys
 from collections.abc import Iterator, Mapping, Sequence
@@ -20,7 +19,7 @@ from typing import Any
 import numpy as np
 import pandas as pd
 from accuracy import DATASETS, FLOWDISTILL, MEDIA, listings
-from common import log, machine
+from common import log, machine, read_results
 from distillation import markdown_table, update_page
 from scipy.special import ndtri
 
@@ -125,21 +124,17 @@ def fold_record(plan: Plan, videos: pd.DataFrame) -> Record:
     return {"correct": correct, "cpu_seconds": cpu_seconds, "videos": digest(ids)[:12]}
 
 
-def read_results() -> dict[str, Record]:
-    return json.loads(RESULTS.read_bytes()) if RESULTS.is_file() else {}
-
-
 def run(media: Path, output: Path, datasets: Sequence[str], options: Sequence[str]) -> None:
     """Run the folds that have no record yet."""
     commit = subprocess.check_output(["git", "describe", "--always", "--dirty"], cwd=REPOSITORY, text=True).strip()
     for dataset in datasets:
         for fold, videos in held_out_videos(fold_table(media, dataset)):
             name = f"{dataset}/{fold}"
-            if name not in read_results():
+            if name not in read_results(RESULTS):
                 log(f"Running {name}")
                 record = fold_record(run_fold(media, dataset, fold, output / dataset, options), videos)
                 record |= {"commit": commit, "processor": machine()["processor"]}
-                write_json(RESULTS, read_results() | {name: record})
+                write_json(RESULTS, read_results(RESULTS) | {name: record})
 
 
 # Statistics
@@ -231,7 +226,7 @@ def results_table(outcomes: Mapping[str, pd.DataFrame], gains: Mapping[str, Mapp
 
 def report(media: Path) -> None:
     """Update the table and the costs in docs/results.md."""
-    results = read_results()
+    results = read_results(RESULTS)
     outcomes = {dataset: outcomes_of(media, dataset, results) for dataset in DATASETS}
     gains = {model: gains_of(outcomes, model) for model in STUDENTS}
 

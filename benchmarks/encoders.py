@@ -10,21 +10,19 @@ in benchmarks/results, and are skipped when the command is repeated.
 """
 
 import argparse
-import json
 import os
 import subprocess
 import time
 from collections.abc import Iterator, Sequence
 from pathlib import Path
-from typing import Any
 
 import av
 import numpy as np
 import pandas as pd
 import torch
 from accuracy import DATASETS, MEDIA, listings, run_fit
-from common import log, machine
-from d3d_datasets import paired_difference
+from common import log, machine, read_results
+from d3d_datasets import paired_difference, pooled_test_videos
 from distillation import markdown_table, update_page
 from reference_encoders import FEATURES, ReferenceEncoder, mirrored_cells, weights_path
 
@@ -45,6 +43,7 @@ from pipeline_lib.synthetic.dead_leaves import render_dead_leaves
 
 REPOSITORY = Path(__file__).resolve().parents[1]
 RESULTS = REPOSITORY / "benchmarks/results/encoders.json"
+COSTS = REPOSITORY / "benchmarks/results/encoder_costs.json"
 MOTION_ENCODERS = {
     "motion": "Distilled encoder",
     "flow": "DIS flow, the teacher",
@@ -57,10 +56,6 @@ MOTION_ENCODERS = {
 COMBINATIONS = ["appearance", *MOTION_ENCODERS, *(f"appearance+{name}" for name in MOTION_ENCODERS)]
 NUM_CODEBOOK_CLIPS = 200
 """As many synthetic clips as the codebooks of the shipped encoder were fitted on."""
-
-
-def read_results() -> dict[str, Any]:
-    return json.loads(RESULTS.read_bytes()) if RESULTS.is_file() else {"datasets": {}}
 
 
 # Accuracy
@@ -98,13 +93,6 @@ def fit_codebooks() -> None:
         torch.save(features.state_dict(), weights_path(name))
 
 
-def pooled_test_videos(media: Path, dataset: str) -> pd.DataFrame:
-    """Concatenate the test videos of all folds. Group names are unique across datasets."""
-    folds = [table[table["subset"] == "test"].assign(fold=fold) for fold, table in enumerate(listings(media, dataset))]
-    videos = pd.concat(folds, ignore_index=True)
-    return videos.assign(group=dataset + "/" + videos["group"].astype(str))
-
-
 def measure(media: Path, dataset: str, run: Path, options: Sequence[str]) -> dict[str, str]:
     """Return which test videos each combination of encoders classifies correctly, as a string of 0s and 1s."""
     tables = listings(media, dataset)
@@ -133,9 +121,10 @@ def measure(media: Path, dataset: str, run: Path, options: Sequence[str]) -> dic
 
     correct = dict.fromkeys(COMBINATIONS, "")
     for fold, rows in pooled_test_videos(media, dataset).groupby("fold"):
+        test_paths = rows["path"].map(lambda path: str(media / dataset / path))
         for combination in COMBINATIONS:
             # A video that `fit` has rejected counts as a mistake.
-            is_correct = rows["path"].map(predict(fold, combination.split("+"))) == rows["label"]
+            is_correct = test_paths.map(predict(fold - 1, combination.split("+"))) == rows["label"]
             correct[combination] += "".join(is_correct.astype(int).astype(str))
     return correct
 
@@ -144,12 +133,10 @@ def run(media: Path, output: Path, datasets: Sequence[str], options: Sequence[st
     """Measure the datasets that have no record yet."""
     commit = subprocess.check_output(["git", "describe", "--always", "--dirty"], cwd=REPOSITORY, text=True).strip()
     for dataset in datasets:
-        if dataset not in read_results()["datasets"]:
+        if dataset not in read_results(RESULTS):
             log(f"Running {dataset}")
             correct = measure(media, dataset, output / dataset, options)
-            results = read_results()
-            results["datasets"][dataset] = {"correct": correct, "commit": commit}
-            write_json(RESULTS, results)
+            write_json(RESULTS, read_results(RESULTS) | {dataset: {"correct": correct, "commit": commit}})
 
 
 # Costs
@@ -187,7 +174,7 @@ def measure_costs(media: Path) -> None:
 
     milliseconds = 1000 * pd.DataFrame(timings).groupby("encoder").median()
     costs = {"milliseconds": milliseconds.round(1).to_dict("index"), "processor": machine()["processor"]}
-    write_json(RESULTS, read_results() | {"costs": costs})
+    write_json(COSTS, costs)
 
 
 # Report
@@ -195,7 +182,7 @@ def measure_costs(media: Path) -> None:
 
 def read_outcomes(media: Path) -> dict[str, pd.DataFrame]:
     """Return the test videos of each dataset, with a column of 0s and 1s for each combination of encoders."""
-    records = read_results()["datasets"]
+    records = read_results(RESULTS)
     outcomes = {}
     for dataset in DATASETS:
         columns = {name: list(map(int, flags)) for name, flags in records[dataset]["correct"].items()}
@@ -216,7 +203,7 @@ def report(media: Path) -> None:
     outcomes = read_outcomes(media)
     accuracies = pd.DataFrame({dataset: 100 * videos[COMBINATIONS].mean() for dataset, videos in outcomes.items()})
     accuracies["mean"] = accuracies.mean(axis=1)
-    costs = read_results()["costs"]["milliseconds"]
+    costs = read_results(COSTS)["milliseconds"]
 
     def cells(combination: str, reference: str) -> list[str]:
         lead = leads_of(outcomes, combination, reference)["mean"]

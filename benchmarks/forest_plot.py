@@ -11,6 +11,7 @@ import d3d_datasets
 import encoders
 import numpy as np
 from accuracy import DATASETS, MEDIA
+from common import read_results
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
@@ -51,7 +52,7 @@ def main() -> None:
     parser.add_argument("--media", type=Path, default=MEDIA, help="The folder of the eight datasets.")
     media = parser.parse_args().media.resolve()
 
-    records = d3d_datasets.read_results()
+    records = read_results(d3d_datasets.RESULTS)
     outcomes = {dataset: d3d_datasets.outcomes_of(media, dataset, records) for dataset in DATASETS}
     students = {}
     for model in d3d_datasets.STUDENTS:
