@@ -1,4 +1,4 @@
-"""Test each row of the compatibility table in docs/snakemake.md with real Snakemake."""
+"""Test each option that docs/snakemake.md lists under Compatibility with real Snakemake."""
 
 import csv
 import os
@@ -344,9 +344,9 @@ def test_an_unsupported_option_stops_with_a_one_line_error(finished: Project, op
     assert "Traceback" not in outcome.text and snapshot(finished.output) == before
 
 
-def test_the_table_names_every_unsupported_option(repository: Path) -> None:
-    table = (repository / "docs/snakemake.md").read_text(encoding="utf-8")
-    assert all(f"`{options[0]}" in table for options in UNSUPPORTED)
+def test_the_guide_names_every_unsupported_option(repository: Path) -> None:
+    guide = (repository / "docs/snakemake.md").read_text(encoding="utf-8")
+    assert all(f"`{options[0]}" in guide for options in UNSUPPORTED)
 
 
 def test_options_are_found_in_every_spelling_and_in_a_profile(tmp_path: Path) -> None:
