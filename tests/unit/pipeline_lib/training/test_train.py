@@ -259,7 +259,8 @@ def test_old_weights_are_never_left_next_to_the_log_of_a_new_run(packed, tmp_pat
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "objective",
-    [{"name": "distillation"}, {"name": "distillation", "endpoint": "Mixed_4f", "distill_weight": 100.0}],
+    # This teacher is wrong on a quarter of the clips, so the cross-entropy would pull the logits away from it.
+    [{"ce_weight": 0.0, "distill_weight": 1.0}, {"endpoint": "Mixed_4f", "ce_weight": 1.0, "distill_weight": 100.0}],
     ids=["logits", "Mixed_4f"],
 )
 def test_distillation_approaches_the_teacher_and_leaves_it_unchanged(packed, teacher, tmp_path, monkeypatch, objective):
@@ -280,13 +281,17 @@ def test_distillation_approaches_the_teacher_and_leaves_it_unchanged(packed, tea
     monkeypatch.setattr(Trainer, "run", run)
     recipe = {"steps": 60, "global_batch_size": 8, "dropout": 0.0, "schedule": {"lr": 0.01, "milestones": [40]}}
     # The student also takes flow as input, so that a few steps suffice.
-    changes = {"modality": "flow", "model": teacher.model.model_dump(), "objective": objective}
+    changes = {
+        "modality": "flow",
+        "model": teacher.model.model_dump(),
+        "objective": {"name": "distillation", **objective},
+    }
     spec = student(packed, teacher, recipe=recipe, **changes)
     train(spec, packed.root, tmp_path / "d3d", 0)
     assert teachers
     log = lines(tmp_path / "d3d")
-    weighted = objective.get("distill_weight", 1.0) * log[0]["distillation"]
-    assert log[0]["total"] == pytest.approx(log[0]["action"] + weighted, rel=1e-5)
+    total = objective["ce_weight"] * log[0]["action"] + objective["distill_weight"] * log[0]["distillation"]
+    assert log[0]["total"] == pytest.approx(total, rel=1e-5)
     # Such a small teacher gives outliers on single videos, which would dominate a mean.
     early, late = (median(line["distillation"] for line in part) for part in (log[:15], log[-15:]))
     assert late < 0.9 * early
