@@ -1,6 +1,6 @@
 """Compare the distilled motion encoder of `flowdistill fit` with its flow teacher and two controls, on eight datasets.
 
-    python benchmarks/encoders.py run       # about 2 CPU hours
+    python benchmarks/encoders.py run       # about 2.5 CPU hours
     python benchmarks/encoders.py costs     # the CPU time per clip; use an idle machine
     python benchmarks/encoders.py report    # the tables of docs/results.md
 
@@ -206,7 +206,7 @@ def report(media: Path) -> None:
     costs = read_results(COSTS)["milliseconds"]
 
     def cells(combination: str, reference: str) -> list[str]:
-        lead = leads_of(outcomes, combination, reference)["mean"]
+        lead = leads_of(outcomes, reference, combination)["mean"]
         interval = f"{signed(100 * lead.mean)} ({signed(100 * lead.low)} to {signed(100 * lead.high)})"
         return [f"{accuracies['mean'][combination]:.1f}", "" if combination == reference else interval]
 
@@ -214,10 +214,12 @@ def report(media: Path) -> None:
     for name, title in MOTION_ENCODERS.items():
         times = [f"{costs[name]['cells']:.0f}", f"{costs[name]['cells'] + costs[name]['fisher']:.0f}"]
         rows.append([title, *cells(name, "motion"), *cells(f"appearance+{name}", "appearance+motion"), *times])
-    header = ["motion features", "alone", "vs. distilled", "with X-CLIP", "vs. distilled", "CPU ms", "with pooling"]
+    lead = "distilled encoder's lead"
+    header = ["motion features", "alone", lead, "with X-CLIP", lead, "CPU ms", "with pooling"]
 
     columns = {
         "appearance": "RGB",
+        "differences": "Frame differences",
         "flow": "Flow",
         "motion": "Distilled",
         "appearance+flow": "Two-stream",
