@@ -59,6 +59,8 @@ def _assign_folds(
 
     folds = dataset.model_copy(update={"num_splits": num_folds})
     videos, origin, findings = steps.group_and_split(listing, videos, pool, probes, folds, folder)
+    # Each fit draws its folds in a new folder.
+    origin = origin._replace(is_recorded=False)
 
     unusable = steps.rejection_reasons(videos, probes, dataset)
     usable = [video for video in videos if video.id not in unusable]

@@ -168,7 +168,7 @@ class SplitOrigin(NamedTuple):
         summary: How the videos were divided.
         details: What keeps videos together.
         doubt: Why the split may leak even if no group is divided.
-        is_automatic: Whether it was drawn here, and not given by the user.
+        is_recorded: Whether it was drawn automatically, and ``split.json`` preserves it for later builds.
         is_official: Whether it is a published dataset's.
         is_checked: Whether groups, file names or scenes could reveal videos of one source.
     """
@@ -176,7 +176,7 @@ class SplitOrigin(NamedTuple):
     summary: str
     details: str = ""
     doubt: str = ""
-    is_automatic: bool = False
+    is_recorded: bool = False
     is_official: bool = False
     is_checked: bool = True
 
@@ -184,12 +184,14 @@ class SplitOrigin(NamedTuple):
 def _split_finding(columns: Columns, num_splits: int, origin: SplitOrigin) -> Finding:
     """Say how the split was made, and name the groups that have videos on both sides of it."""
     leaked = {}
+    leaks_into_validation = False
     for name in subset_columns(num_splits):
         used = {row for row in _accepted(columns, "group", name) if row[0]}
         for id, group, subset in _accepted(columns, "id", "group", name):
             # Validation videos guide the choice of a model, so they can leak into the test set too.
             if subset in ("validation", TEST) and any((group, other) in used for other in _LISTS if other != subset):
-                leaked[id] = group  # noqa: PERF403
+                leaked[id] = group
+                leaks_into_validation |= subset == "validation"
 
     if not leaked and not origin.doubt and not origin.is_checked:
         message = f"{origin.summary} Leakage was not checked: nothing tells which videos share a source."
@@ -206,7 +208,8 @@ def _split_finding(columns: Columns, num_splits: int, origin: SplitOrigin) -> Fi
     advice = "Move each group into a single subset, or remove the subsets to get an automatic split."
     if origin.is_official:
         advice = "The official split is kept for comparability. Check that its lists come from the same release."
-    elif origin.is_automatic:
+    elif origin.is_recorded and leaks_into_validation:
+        # A new split never moves a test video, so it cannot remove a leak into the test set.
         advice += " If new videos have joined earlier groups, delete split.json beside the manifest to split anew."
     return Finding(SPLIT, "warning", message, len(leaked), origin.details, advice, first_few(groups, 10))
 

@@ -419,7 +419,7 @@ def group_and_split(
         " ".join(summary),
         " ".join(details),
         grouping.doubt,
-        is_automatic=bool(pool),
+        is_recorded=bool(pool),
         is_official=not pool and not dataset.format_entry.is_custom,
         is_checked=knows_sources or dataset.infers_groups,
     )

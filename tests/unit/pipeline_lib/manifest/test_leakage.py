@@ -21,7 +21,7 @@ from scipy.spatial.distance import cdist
 
 from flowdistill.labels.inventory import build_inventory
 from flowdistill.runs.dataset import FitDataset
-from pipeline_lib.artifacts.layout import Layout
+from pipeline_lib.artifacts.layout import SPLIT, Layout
 from pipeline_lib.artifacts.manifest_summary import read_summary
 from pipeline_lib.config.data import DatasetConfig, FrameFormat
 from pipeline_lib.config.job_specs import FramesSpec, ManifestSpec
@@ -146,6 +146,25 @@ def test_a_given_split_is_checked_and_kept(tmp_path: Path, evidence: str, held_o
     assert (findings["split"].level, findings["split"].num_videos) == ("warning", 8)
     assert set(Counter(row["group"] for row in rows.values()).values()) == {3}
     assert all(row["subset_1"].startswith(held_out) for id, row in rows.items() if id.startswith(held_out))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("held_out", ["validation", "test"])
+def test_a_new_split_is_advised_only_if_it_removes_the_leak(tmp_path: Path, held_out: str) -> None:
+    for source, (subset, label, _) in enumerate(itertools.product(["train", "test"], SPEEDS, range(5))):
+        write(tmp_path / "videos" / subset / label / f"v_{label}_g{source:02d}_c01.mp4", source)
+    rows, _ = build(tmp_path / "videos", tmp_path / "out")
+    paths = {row["subset_1"]: Path(row["path"]) for row in rows.values()}
+
+    # This copy of a held-out video has the name of a training video's source, and so it joins their groups.
+    shutil.copy(paths[held_out], paths["train"].with_stem(paths["train"].stem.replace("c01", "c02")))
+    leak = build(tmp_path / "videos", tmp_path / "out")[1]["split"]
+    assert leak.level == "warning"
+
+    (tmp_path / "out" / SPLIT).unlink()
+    is_removed = build(tmp_path / "videos", tmp_path / "out")[1]["split"].level == "info"
+    assert (SPLIT in leak.advice) == is_removed == (held_out == "validation")
+    assert SPLIT not in build_for_fit(tmp_path / "videos", tmp_path / "fit")[1]["split"].advice
 
 
 @pytest.mark.slow
