@@ -159,6 +159,7 @@ class Difference:
         num_splits: number of splits averaged.
         group_dof: degrees of freedom of ``below`` and ``above``; infinite if single videos were resampled.
         resampled: names of the resampled groups, or empty if unknown.
+        limit: largest possible magnitude of the difference, to which the CI is clipped; 1 for a metric in [0, 1].
     """
 
     mean: float
@@ -173,6 +174,7 @@ class Difference:
     num_splits: int = 1
     group_dof: float = math.inf
     resampled: frozenset[str] = field(default=frozenset(), repr=False)
+    limit: float = math.inf
 
     @classmethod
     def of_replicates(
@@ -183,6 +185,7 @@ class Difference:
         num_videos: int,
         paired: bool = True,
         resampled: ResampledGroups | None = None,
+        limit: float = math.inf,
     ) -> "Difference":
         """Compute the difference on one split.
 
@@ -193,6 +196,7 @@ class Difference:
             num_videos: number of videos.
             paired: whether replicate k of both has the same seed (R1 = R2), so that seed effects cancel.
             resampled: bootstrap groups. None means single videos that no other split contains.
+            limit: largest possible magnitude of the difference.
         """
         mean = float(first.mean() - second.mean())
         low, high = percentile_interval(draws)
@@ -220,6 +224,7 @@ class Difference:
             degrees=_welch_dof(variances),
             group_dof=degrees,
             resampled=names,
+            limit=limit,
         )
 
     @classmethod
@@ -253,6 +258,7 @@ class Difference:
             # Splits that share all their groups have the degrees of freedom of a single split.
             group_dof=max(1.0, degrees * len(splits) / correlation.sum()),
             resampled=frozenset().union(*names),
+            limit=max(split.limit for split in splits),
         )
 
     @property
@@ -273,12 +279,12 @@ class Difference:
     @property
     def low(self) -> float:
         """Lower end of the 95% CI."""
-        return self.mean - math.hypot(self._expansion * self.below, self.replicate_margin)
+        return max(-self.limit, self.mean - math.hypot(self._expansion * self.below, self.replicate_margin))
 
     @property
     def high(self) -> float:
         """Upper end of the 95% CI."""
-        return self.mean + math.hypot(self._expansion * self.above, self.replicate_margin)
+        return min(self.limit, self.mean + math.hypot(self._expansion * self.above, self.replicate_margin))
 
     @property
     def over(self) -> str:
@@ -313,7 +319,11 @@ def percentile_interval(draws: np.ndarray | Sequence[float]) -> tuple[float, flo
 
 
 def difference_of_videos(
-    first: np.ndarray, second: np.ndarray, paired: bool = True, resampled: ResampledGroups | None = None
+    first: np.ndarray,
+    second: np.ndarray,
+    paired: bool = True,
+    resampled: ResampledGroups | None = None,
+    limit: float = math.inf,
 ) -> Difference:
     """Compute the difference of two experiments in a metric that is a mean over videos.
 
@@ -322,10 +332,13 @@ def difference_of_videos(
         second: (R2, N), the same for the experiment that is subtracted.
         paired: Whether replicate k of both has the same seed.
         resampled: The bootstrap groups. None resamples single videos.
+        limit: The largest possible magnitude of the difference, which is 1 for an accuracy.
     """
     values = first.mean(axis=0) - second.mean(axis=0)
     draws = _resampled_means(values, np.arange(len(values)) if resampled is None else resampled.of_videos)
-    return Difference.of_replicates(first.mean(axis=1), second.mean(axis=1), draws, len(values), paired, resampled)
+    return Difference.of_replicates(
+        first.mean(axis=1), second.mean(axis=1), draws, len(values), paired, resampled, limit
+    )
 
 
 def _resampled_means(values: np.ndarray, of_videos: np.ndarray) -> np.ndarray:

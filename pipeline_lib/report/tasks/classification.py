@@ -97,7 +97,7 @@ class ClassificationPresentation(Presentation):
             [ClassificationMetrics(replicate).videos["top1"].loc[ids] for replicate in replicates], float
         )
         resampled = ResampledGroups.of(ids, groups)
-        difference = difference_of_videos(*split.separate(correct), split.paired, resampled)
+        difference = difference_of_videos(*split.separate(correct), split.paired, resampled, limit=1.0)
         if difference.mean == difference.below == difference.above == 0:
             bound = unseen_fraction(difference.num_videos)
             return replace(difference, below=bound, above=bound)
@@ -126,7 +126,7 @@ class ClassificationPresentation(Presentation):
             rows = [row for row, video in enumerate(videos) if name in video.labels]
             if rows and name in replicates[-1].classes:
                 ours, theirs = split.separate((predicted[:, rows] == name).astype(float))
-                delta = difference_of_videos(ours, theirs, paired=False)
+                delta = difference_of_videos(ours, theirs, paired=False, limit=1.0)
                 entries.append(ClassDifference(name, len(rows), ours.mean(), theirs.mean(), (delta.low, delta.high)))
         return entries
 

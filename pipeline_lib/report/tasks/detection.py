@@ -185,7 +185,7 @@ class DetectionPresentation(Presentation):
         resampled_maps = (maps(counts[resampled.of_videos]) for counts in resamples(len(resampled.names)))
         draws = np.array([ours.mean() - theirs.mean() for ours, theirs in resampled_maps])
         first_maps, second_maps = maps(np.ones(len(ids), np.int64))
-        return Difference.of_replicates(first_maps, second_maps, draws, len(ids), split.paired, resampled)
+        return Difference.of_replicates(first_maps, second_maps, draws, len(ids), split.paired, resampled, limit=1.0)
 
     def class_scores(self, result: Result) -> pd.DataFrame:
         """Average each class's AP over the replicates. ``chance`` is its frequency in percent."""

@@ -72,7 +72,9 @@ class MultiLabelPresentation(Presentation):
             draws.append(first.mean() - second.mean())
 
         first, second = evaluate(np.ones(len(ids), np.int64))
-        difference = Difference.of_replicates(first, second, np.array(draws), len(ids), split.paired, resampled)
+        difference = Difference.of_replicates(
+            first, second, np.array(draws), len(ids), split.paired, resampled, limit=1.0
+        )
         if difference.mean == difference.below == difference.above == 0:
             bound = unseen_fraction(len(ids))
             return replace(difference, below=bound, above=bound)

@@ -54,6 +54,19 @@ def paired_difference(first: list[ScoreFile], second: list[ScoreFile], paired: b
     )
 
 
+def test_intervals_of_accuracy_differences_stay_within_100_points() -> None:
+    videos = tuple(LabeledVideo(f"v{row}", "validation", ("ab"[row // 4],)) for row in range(6))
+    groups = {video.id: str(row // 2) for row, video in enumerate(videos)}
+    always_a, always_b = (
+        score_file(videos, ("a", "b"), np.tile(row, (6, 1)), {}) for row in np.eye(2, dtype=np.float32)
+    )
+
+    # The three groups gain 1, 1 and −1, for which Student's interval would be 0.33 ± 2.87.
+    difference = PRESENTATION.difference(SplitReplicates([always_a.path], [always_b.path]), groups)
+    for result in (difference, Difference.of_splits([difference, difference])):
+        assert (result.low, result.mean, result.high) == pytest.approx((-1, 1 / 3, 1))
+
+
 def truth_of(scores: ScoreFile) -> np.ndarray:
     return np.array([scores.classes.index(video.labels[0]) for video in scores.videos])
 
