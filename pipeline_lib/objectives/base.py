@@ -172,6 +172,11 @@ def batch_top1(logits: Tensor, batch: Outputs) -> Tensor:
     return _mixed(lambda labels: top1(logits, labels), batch)
 
 
+def batch_labeled_fraction(batch: Outputs) -> Tensor:
+    """Compute the fraction of the clips that have a label. Mixed labels are weighted as in ``batch_top1``."""
+    return _mixed(lambda labels: (labels >= 0).float().mean(), batch)
+
+
 def _mixed(metric: Callable[[Tensor], Tensor], batch: Outputs) -> Tensor:
     value = metric(batch["labels"])
     if "lam" not in batch:

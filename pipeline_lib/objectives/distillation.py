@@ -21,6 +21,7 @@ from pipeline_lib.objectives.base import (
     Outputs,
     TrainingObjective,
     TrainModule,
+    batch_labeled_fraction,
     batch_top1,
     binary_cross_entropy,
     cross_entropy,
@@ -145,7 +146,8 @@ class DistillationObjective(TrainingObjective):
     def losses(self, student: Forward, batch: Outputs, teacher: Forward | None = None) -> Outputs:
         """Return ``total``, ``action`` (cross-entropy), ``distillation`` (before weighting by λ) and the accuracies.
 
-        ``top1`` is the student's accuracy on the batch, and ``teacher_top1`` is the teacher's.
+        ``top1`` is the student's accuracy on the batch, and ``teacher_top1`` is the teacher's. With ``unlabeled``, a
+        clip without a label counts as a mistake, and ``labeled`` is the fraction of the clips that have one.
 
         Args:
             student: The model to train, with its adapter if it has one.
@@ -182,9 +184,9 @@ class DistillationObjective(TrainingObjective):
         if self.logs_teacher_accuracy:
             metrics["teacher_top1"] = batch_top1(targets[LOGITS], batch)
         if settings.unlabeled:
-            # Rescaling estimates the means over the labeled videos, so adding unlabeled ones does not change λ's role.
+            # Rescaling estimates the mean over the labeled videos, so adding unlabeled ones does not change λ's role.
             ce_loss = ce_loss / self.labeled_fraction
-            metrics = {name: value / self.labeled_fraction for name, value in metrics.items()}
+            metrics["labeled"] = batch_labeled_fraction(batch)
 
         return {
             "total": settings.ce_weight * ce_loss + settings.distill_weight * distill_loss,

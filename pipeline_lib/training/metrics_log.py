@@ -122,6 +122,21 @@ class AverageMeter:
         self.count = state["count"]
 
 
+def _over_labeled_clips(means: Mapping[str, float]) -> dict[str, float]:
+    """Convert accuracies over all clips into those over the ``labeled`` fraction, and omit them if that is 0.
+
+    A single batch may have no labeled clip at all, so the objective cannot do this itself.
+    """
+    values = dict(means)
+    labeled_fraction = values.pop("labeled", 1.0)
+    for name in values.keys() & {"top1", "teacher_top1"}:
+        if labeled_fraction:
+            values[name] /= labeled_fraction
+        else:
+            del values[name]
+    return values
+
+
 @dataclass(eq=False)
 class MetricsLog:
     """Logger of a training: ``metrics.jsonl``, TensorBoard, the experiment tracker and the progress bar.
@@ -170,7 +185,7 @@ class MetricsLog:
     def step_done(self, step: int, lr: float) -> None:
         """Advance the progress bar to ``step`` and, if due, log the mean losses and the learning rate."""
         if step % self.recipe.log_every == 0 or step == self.recipe.steps:
-            values = {"lr": lr, **self.losses.take()}
+            values = {"lr": lr, **_over_labeled_clips(self.losses.take())}
             now = time.monotonic()
             rate = (step - self._last_step) * self.recipe.global_batch_size / (now - self._last_time)
             self._last_time = now

@@ -105,7 +105,7 @@ def test_unlabeled_videos_are_distilled_but_do_not_dilute_the_cross_entropy(pack
 
     logits = torch.eye(4)[batch["labels"].clamp(max=2)]
     losses = objective.losses(lambda *_: {"logits": logits}, batch, lambda *_: {"logits": targets})
-    assert losses["top1"].item() == pytest.approx(3 / 4)
+    assert (losses["top1"], losses["labeled"]) == (3 / 16, 4 / 16)
 
 
 def test_the_copy_of_an_rgb_teacher_gets_a_new_stem(network):

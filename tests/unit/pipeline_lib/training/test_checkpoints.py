@@ -1,4 +1,5 @@
 import errno
+import json
 import os
 import subprocess
 import sys
@@ -154,6 +155,19 @@ def metrics_log(folder: Path) -> MetricsLog:
     recipe = Recipe(source="", optimizer={}, schedule={"lr": 0.1}, steps=9, global_batch_size=1, sampling={})
     run = RunLogger({"teacher": None}, folder / "tensorboard")
     return MetricsLog(recipe, "test", torch.device("cpu"), folder / "metrics.jsonl", run)
+
+
+@pytest.mark.parametrize(("num_labeled", "num_correct"), [([8, 0, 1], [8, 0, 1]), ([1, 7], [1, 1]), ([0, 0], [0, 0])])
+def test_logged_accuracies_are_over_the_labeled_clips_that_were_drawn(tmp_path, num_labeled, num_correct):
+    log = metrics_log(tmp_path)
+    log.path = None
+    with log.open(0):
+        for labeled, correct in torch.tensor([num_labeled, num_correct]).T / 8:
+            log.losses.add({"top1": correct, "teacher_top1": labeled, "labeled": labeled})
+        log.step_done(9, 0.1)
+
+    accuracies = {"top1": sum(num_correct) / sum(num_labeled), "teacher_top1": 1} if any(num_labeled) else {}
+    assert json.loads(log.content) == pytest.approx({"step": 9, "lr": 0.1, **accuracies})
 
 
 def test_the_log_is_restored_from_the_checkpoint(tmp_path):
