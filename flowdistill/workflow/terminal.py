@@ -227,6 +227,7 @@ def _watch(process: subprocess.Popen[str], display: JobDisplay, signals: list[in
         while process.returncode is None:
             if len(signals) > num_forwarded:
                 num_forwarded += 1
+                display.monitor.is_interrupted = True
                 process.send_signal(signal.SIGINT)
             with suppress(subprocess.TimeoutExpired):
                 process.wait(_POLL_SECONDS)

@@ -42,8 +42,8 @@ def job_label(status: JobStatus) -> str:
     return status.job.removesuffix(f"/{WEIGHTS}")
 
 
-def _read_attempt(path: Path) -> JobStatus | None:
-    """Read a status file, and mark the job as failed if it ran on this machine and has died without an outcome."""
+def _read_attempt(path: Path, is_interrupted: bool) -> JobStatus | None:
+    """Read a status file, and supply the outcome if the job ran on this machine and has died without one."""
     status = read_status(path)
     if status is None or status.outcome or status.host != socket.gethostname() or psutil.pid_exists(status.pid):
         return status
@@ -51,7 +51,8 @@ def _read_attempt(path: Path) -> JobStatus | None:
     status = read_status(path) or status
     if status.outcome:
         return status
-    return replace(status, outcome="failed", note="killed", seconds=status.updated - status.started)
+    status = replace(status, seconds=status.updated - status.started)
+    return replace(status, outcome="stopped") if is_interrupted else replace(status, outcome="failed", note="killed")
 
 
 class Monitor:
@@ -64,12 +65,14 @@ class Monitor:
     Attributes:
         rules: The rule of each planned job, by the job's name and in the order of the stages.
         statuses: The latest status of each job that is running or has succeeded.
+        is_interrupted: Whether the user has interrupted the invocation, so that a job that dies has not failed.
     """
 
     def __init__(self, folder: Path, log: Callable[[str], None]) -> None:
         self.folder = folder
         self.rules: dict[str, str] = {}
         self.statuses: dict[str, JobStatus] = {}
+        self.is_interrupted = False
         self._log = log
         self._warnings: set[str] = set()
         self._num_parallel = 1
@@ -95,7 +98,8 @@ class Monitor:
         """Read the folder, print the new warnings, and return the jobs that have ended since the last call."""
         with suppress(OSError, ValueError):
             self.rules = json.loads((self.folder / _PLAN_FILE).read_bytes())
-        attempts = {path: status for path in self.folder.glob("*.json") if (status := _read_attempt(path))}
+        paths = self.folder.glob("*.json")
+        attempts = {path: status for path in paths if (status := _read_attempt(path, self.is_interrupted))}
 
         ended = []
         latest_paths: dict[str, Path] = {}

@@ -2,9 +2,12 @@
 
 import io
 import re
+import socket
+import subprocess
 from dataclasses import replace
 from pathlib import Path
 
+import pytest
 from rich.console import Console
 
 from flowdistill.workflow.terminal import JobDisplay
@@ -24,3 +27,16 @@ def test_a_job_has_a_bar_with_its_step_and_loss_until_it_ends(tmp_path: Path) ->
         write_status(tmp_path / "job.json", replace(status, outcome="done"))
         display.update()
     assert not any(task.visible for task in display.bars.tasks) and re.search("done +student", screen.getvalue())
+
+
+@pytest.mark.parametrize("is_interrupted", [False, True])
+def test_a_job_that_dies_has_failed_unless_the_user_has_interrupted_it(tmp_path: Path, is_interrupted: bool) -> None:
+    job = subprocess.Popen(["true"])
+    job.wait()
+    write_status(tmp_path / "job.json", JobStatus("student", host=socket.gethostname(), pid=job.pid))
+
+    display = JobDisplay(tmp_path, Console(file=io.StringIO()))
+    display.monitor.is_interrupted = is_interrupted
+    display.update()
+    assert not display.monitor.running
+    assert display.num_failed == (not is_interrupted)
