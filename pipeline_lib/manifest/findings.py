@@ -356,7 +356,7 @@ def manifest_findings(
             f"{len(rows)} × {with_setting(code)}, such as {columns['id'][rows[0]]}" for code, rows in unusable.items()
         )
         message = "Some videos are missing or unusable."
-        advice = "For details, run `flowdistill data check` on the output folder of `fit`, or on the manifest."
+        advice = "For details, run `flowdistill data check` on OUTPUT/manifests/DATASET, or on the folder of a fit."
         num_videos = sum(map(len, unusable.values()))
         findings.append(Finding("unusable", "warning", message, num_videos, "They are left out.", advice, examples))
 

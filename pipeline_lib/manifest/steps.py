@@ -387,7 +387,7 @@ def group_and_split(
         contents = {video.id: video.content_key(usable[video.id].content_digest) for video in labeled}
         videos = split_videos(videos, pool, given_groups, contents, dataset, output)
         num_folds = dataset.num_splits
-        how = f"{num_folds} folds" if num_folds > 1 else f"{dataset.validation_fraction:.0%} held out"
+        how = f"{num_folds} folds" if num_folds > 1 else f"about {dataset.validation_fraction:.0%} held out"
         drawn = [video for video in videos if video.id in pool and video.id in usable]
         num_groups = len({video.source for video in drawn})
         if labeled:

@@ -86,6 +86,9 @@ def _score_tile(results: Sequence[Result], names_protocol: bool) -> SummaryTile:
         detail += ": " + "; ".join(
             f"{column.format(mean)} at {label}" for mean, label in zip(means, labels, strict=True)
         )
+    presentation = load_presentation(result.task)
+    if all(presentation.is_at_chance(replicate.metrics) for other in results for replicate in other.replicates):
+        detail += ". This is not significantly above chance"
     score_range = " to ".join(dict.fromkeys(map(column.format, (min(means), max(means)))))
     score = f"{score_range} {column.unit}".replace(" %", "%")
     return SummaryTile("How good is the model?", f"{score} {column.label}", f"{detail}.")

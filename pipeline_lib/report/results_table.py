@@ -268,8 +268,8 @@ def costs_text(report: Report) -> str:
     table = text_table(COST_HEADER, cells, left=(0, COST_HEADER.index("on")))
     return (
         f"Measured time and memory\n{table}\n"
-        "`training` covers all phases of one run, and `cost` all phases of all runs. The teacher's training and the\n"
-        "optical flow of the whole dataset come on top of both, and can be shared between experiments."
+        "`training` is the wall time of all phases of one run, and `cost` is the CPU or GPU time of all runs. The\n"
+        "teacher's training and the optical flow come on top of both, and can be shared between experiments."
     )
 
 

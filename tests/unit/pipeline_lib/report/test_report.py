@@ -313,6 +313,15 @@ def test_tiles_do_not_rank_across_datasets(tree: Layout) -> None:
     assert detail.startswith(f"{names[0]} ") and "easier" not in detail
 
 
+@pytest.mark.parametrize(("lower_end", "is_flagged"), [(0.0, True), (0.99, False)])
+def test_the_headline_says_if_the_model_is_at_chance(tree: Layout, lower_end: float, is_flagged: bool) -> None:
+    report = collect(SPECIFICATION, tree.root)
+    for result in report.results:
+        for replicate in result.replicates:
+            replicate.metrics["metrics"]["video_top1_interval_low"] = lower_end
+    assert ("chance" in _tiles(report, {})[0].detail) == is_flagged
+
+
 def test_the_confusion_matrix_is_captioned(tree: Layout, monkeypatch: pytest.MonkeyPatch) -> None:
     report = collect(SPECIFICATION, tree.root)
     matrix, pairs = "columns", "pairs"
