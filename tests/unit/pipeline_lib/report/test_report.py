@@ -6,6 +6,7 @@ import re
 import shutil
 import subprocess
 import sys
+from copy import deepcopy
 from html.parser import HTMLParser
 from pathlib import Path
 
@@ -313,11 +314,14 @@ def test_tiles_do_not_rank_across_datasets(tree: Layout) -> None:
     assert detail.startswith(f"{names[0]} ") and "easier" not in detail
 
 
-@pytest.mark.parametrize(("lower_end", "is_flagged"), [(0.0, True), (0.99, False)])
-def test_the_headline_says_if_the_model_is_at_chance(tree: Layout, lower_end: float, is_flagged: bool) -> None:
+@pytest.mark.parametrize(("lower_ends", "is_flagged"), [((0.0, 0.0), True), ((0.0, 0.99), False)])
+def test_the_headline_says_if_all_runs_are_at_chance(
+    tree: Layout, lower_ends: tuple[float, float], is_flagged: bool
+) -> None:
     report = collect(SPECIFICATION, tree.root)
     for result in report.results:
-        for replicate in result.replicates:
+        result.replicates = [deepcopy(result.replicates[0]) for _ in lower_ends]
+        for replicate, lower_end in zip(result.replicates, lower_ends, strict=True):
             replicate.metrics["metrics"]["video_top1_interval_low"] = lower_end
     assert ("chance" in _tiles(report, {})[0].detail) == is_flagged
 
