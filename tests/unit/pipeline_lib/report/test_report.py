@@ -88,7 +88,11 @@ def test_the_page_is_self_contained_and_well_formed(tree: Layout, tmp_path: Path
     assert content.count("Groups &lt;leak&gt;.") == 2 and content.index("Groups &lt;") < content.index("<table")
 
 
-def test_the_page_embeds_its_provenance_record(tree: Layout, capsys: pytest.CaptureFixture[str]) -> None:
+def test_the_page_embeds_its_provenance_record(
+    tree: Layout, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    # Other tests share the tree, and expect it to have no report.
+    tree = Layout(shutil.copytree(tree.root, tmp_path / "output"))
     output = tree.report("demo")
     ending = SPECIFICATION.model_copy(update={"title": "</script><script>alert(1)</script>"})
     write_report(ending, tree.root, output)
