@@ -134,6 +134,8 @@ class GraphedPass:
                     # The capture itself cannot be checked, because PyTorch synchronizes to set up its RNG state.
                     with _no_host_sync():
                         self._run(inputs)
+                    # The warm-up's gradients would keep the allocator from releasing the large blocks that they are in.
+                    self._module.zero_grad()
                     # `thread_local` lets the loader's and NCCL's threads keep calling CUDA.
                     with torch.cuda.graph(graph, self._pool, self._stream, "thread_local"):
                         return _CapturedGraph(graph, inputs, self._run(inputs), set())

@@ -288,7 +288,7 @@ def profiled(repository, packed, tmp_path, monkeypatch):
 @pytest.mark.parametrize(
     ("experiment", "world_size", "gib"),
     # The limit in GiB covers the graph's memory, and the same again for the eager pass that it is compared with.
-    [("teacher_k400", 1, 13), *(("d3d_k400", size, 16) for size in (1, 2, 8)), ("r2plus1d_34_rgb_k400", 1, 56)],
+    [("teacher_k400", 1, 12), *(("d3d_k400", size, 15) for size in (1, 2, 8)), ("r2plus1d_34_rgb_k400", 1, 52)],
 )
 def test_a_step_at_paper_scale_synchronizes_once(experiment, world_size, gib, profiled):
     for step in profiled(experiment, world_size):
