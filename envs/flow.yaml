@@ -35,7 +35,7 @@ dependencies:
   - nvidia-nvjitlink==13.5.79
   - nvidia-nvshmem-cu13==3.7.2
   - nvidia-nvtx==13.2.86
-  - opencv-contrib-python-headless==5.1.0.95
+  - opencv-contrib-python-headless==5.0.0.93
   - pillow==13.0.0
   - pyarrow==27.0.0
   - pydantic==2.14.4

@@ -14,7 +14,7 @@ dependencies:
   - h5py==3.16.0
   - imageio-ffmpeg==0.8.2
   - numpy==2.4.6
-  - opencv-contrib-python-headless==5.1.0.95
+  - opencv-contrib-python-headless==5.0.0.93
   - pyarrow==27.0.0
   - pydantic==2.14.4
   - pydantic_core==2.50.5

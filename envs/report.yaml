@@ -38,7 +38,7 @@ dependencies:
   - nvidia-nvjitlink==13.5.79
   - nvidia-nvshmem-cu13==3.7.2
   - nvidia-nvtx==13.2.86
-  - opencv-contrib-python-headless==5.1.0.95
+  - opencv-contrib-python-headless==5.0.0.93
   - packaging==25.0
   - pandas==3.1.2
   - pillow==13.0.0

@@ -56,7 +56,7 @@ dependencies:
   - nvidia-nvtx==13.2.86
   - onnx==1.24.0
   - onnxruntime==1.32.0
-  - opencv-contrib-python-headless==5.1.0.95
+  - opencv-contrib-python-headless==5.0.0.93
   - packaging==25.0
   - pandas==3.1.2
   - pillow==13.0.0

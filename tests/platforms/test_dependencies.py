@@ -17,7 +17,7 @@ SOURCE_ONLY = ["connection-pool"]
 def resolve(repository: Path, platform: str, python: str) -> subprocess.CompletedProcess[str]:
     command = [sys.executable, "-m", "uv", "pip", "compile", "pyproject.toml", "--constraints", "constraints.txt"]
     command += ["--python-platform", platform, "--python-version", python, "--no-annotate", "--only-binary", ":all:"]
-    command += [f"--no-binary={name}" for name in SOURCE_ONLY]
+    command += ["--no-python-downloads", *(f"--no-binary={name}" for name in SOURCE_ONLY)]
     return subprocess.run(command, cwd=repository, capture_output=True, text=True, check=False)
 
 
