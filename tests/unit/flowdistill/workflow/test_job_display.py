@@ -60,4 +60,4 @@ def test_a_job_that_dies_has_failed_unless_the_user_has_interrupted_it(
     Path("job.py").write_text(JOB_THAT_DIES.format(is_interrupted=is_interrupted))
 
     assert run_workflow(tmp_path, ["student"], []) != 0
-    assert re.findall(r"^(\w+) +student", capsys.readouterr().err, re.MULTILINE) == [outcome]
+    assert re.findall(r"^(failed|stopped) +student", capsys.readouterr().err, re.MULTILINE) == [outcome]
