@@ -32,8 +32,10 @@ folder=$(dirname "$(realpath "$0")")
 export WINEPREFIX=$folder/prefix
 export WINEPATH="Z:$folder/venv/Scripts;Z:$folder/python;Z:$folder/python/Library/bin"
 export WINEDEBUG=-all
-# Prefer Microsoft's C runtime to Wine's, and turn off everything that would open a window or poll for devices.
-export WINEDLLOVERRIDES="ucrtbase=n,b;mscoree,mshtml,winedbg.exe,winemenubuilder.exe,winebus.sys,wineusb.sys=d"
+# Use Microsoft's C and C++ runtimes, as Windows does. With Wine's, an exception in PyTorch 2.15 corrupts the heap.
+export WINEDLLOVERRIDES="ucrtbase,vcruntime140,vcruntime140_1,msvcp140,msvcp140_atomic_wait=n,b"
+# Turn off everything that would open a window or poll for devices.
+WINEDLLOVERRIDES+=";mscoree,mshtml,winedbg.exe,winemenubuilder.exe,winebus.sys,wineusb.sys=d"
 # Wine decodes the names of host files with this locale. Windows programs still see the code page cp1252.
 export LC_ALL=C.UTF-8
 # Thread affinity in PyTorch's OpenMP needs a NUMA function that Wine 8 does not have.
