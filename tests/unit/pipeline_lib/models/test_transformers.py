@@ -233,7 +233,8 @@ def test_the_documented_overlay_for_a_custom_folder_is_valid(repository: Path, p
         attached = objective.attach(build_network(spec.model, 4, "rgb"))
     adapter = attached.adapter
     assert (adapter.convolution.in_channels, adapter.convolution.out_channels) == (384, 832)
-    assert (adapter.t.shape, adapter.h, adapter.w) == ((4, 8), None, None)
+    # The student's features are 8 × 14 × 14. The teacher's are 32 / 4 × 112 / 16 × 112 / 16.
+    assert (adapter.t, adapter.h.shape, adapter.w.shape) == (None, (7, 14), (7, 14))
 
 
 def wider(**options: Any) -> dict[str, Any]:

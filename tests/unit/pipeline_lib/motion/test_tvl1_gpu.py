@@ -106,7 +106,6 @@ def test_only_pairs_with_large_motion_get_all_iterations(tmp_path: Path) -> None
 _POINTERS = {"u_in", "u_out", "p_in", "p_out", "constants", "levels"}
 _COMPILED = """
 import json, re, subprocess, sys, tempfile
-from pathlib import Path
 import triton
 from triton.backends.compiler import GPUTarget
 from triton.compiler import ASTSource
@@ -115,15 +114,12 @@ from pipeline_lib.motion.tvl1 import gpu as tvl1_gpu
 kernel, signature, constants, warps, capability = json.loads(sys.argv[1])
 source = ASTSource(getattr(tvl1_gpu, kernel), signature, constants)
 compiled = triton.compile(source, target=GPUTarget("cuda", capability, 32), options={"num_warps": warps})
-assembler = Path(triton.__file__).parent / "backends/nvidia/bin/ptxas"
-with tempfile.NamedTemporaryFile("w", suffix=".ptx") as file:
-    file.write(compiled.asm["ptx"])
+with tempfile.NamedTemporaryFile(suffix=".cubin") as file:
+    file.write(compiled.asm["cubin"])
     file.flush()
-    architecture = re.search(r"\\.target (\\w+)", compiled.asm["ptx"])[1]
-    command = [str(assembler), "-v", f"--gpu-name={architecture}", file.name, "-o", file.name + ".cubin"]
-    outcome = subprocess.run(command, check=True, capture_output=True, text=True)
-    Path(file.name + ".cubin").unlink()
-print(re.search(r"(\\d+) bytes spill stores", outcome.stderr)[1])
+    usage = subprocess.check_output([triton.knobs.nvidia.cuobjdump.path, "--dump-resource-usage", file.name], text=True)
+# Spilled registers are stored on the stack.
+print(re.search(r"STACK:(\\d+)", usage)[1])
 """
 
 
