@@ -121,7 +121,7 @@ def test_windows_finds_the_same_bouts_as_linux(media: Path, tmp_path: Path, monk
     # On Linux, only the edit is copied. Everything else is computed from scratch.
     monkeypatch.chdir(linux)
     flowdistill.fit("events.csv", "run", dry_run=True)
-    shutil.copytree(windows / "run/codings", "run/codings")
+    shutil.copytree(windows / "run/codings", "run/codings", dirs_exist_ok=True)
     flowdistill.fit("run")
     assert not Session(linux / "run").warnings()
     assert main(predict.split()) == 0
