@@ -85,12 +85,16 @@ def test_another_rank_reports_its_warnings_but_is_not_a_job(monitor: Monitor, li
     assert lines == ["warning: model: falling back to eager mode"]
 
 
-def test_a_killed_job_does_not_stay_running(monitor: Monitor, tmp_path: Path) -> None:
+@pytest.mark.parametrize(("is_interrupted", "outcome"), [(False, "failed"), (True, "stopped")])
+def test_a_killed_job_does_not_stay_running(
+    monitor: Monitor, tmp_path: Path, is_interrupted: bool, outcome: str
+) -> None:
+    monitor.is_interrupted = is_interrupted
     with subprocess.Popen(["true"]) as process:
         pass
     write_status(tmp_path / "local.json", JobStatus("shard0", pid=process.pid))
     write_status(tmp_path / "remote.json", replace(running("shard1", 100, 5), pid=process.pid))
-    assert [(status.job, status.outcome) for status in monitor.update()] == [("shard0", "failed")]
+    assert [(status.job, status.outcome) for status in monitor.update()] == [("shard0", outcome)]
     assert [status.job for status in monitor.running] == ["shard1"]
 
     # Only its retry shows that the job on the other machine has died.
