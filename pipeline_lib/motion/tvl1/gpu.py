@@ -312,9 +312,9 @@ class Tile:
     num_warps: int
 
 
-# Autotuning candidates. The first is the fallback: it fits in registers on every GPU (127 per thread on sm_90) and
-# keeps 16 warps per SM busy. Larger tiles waste less on the halo (66% of 64 × 64 is output, vs. 58% of 32 × 64) but
-# spill 20 bytes per thread with 16 warps and 40 with 8. Smaller tiles give more blocks.
+# Autotuning candidates. The first is the fallback: it fits in the registers of an A100 and an H100, and keeps 16
+# warps per SM busy. Larger tiles waste less on the halo (66% of 64 × 64 is output, vs. 58% of 32 × 64) but spill
+# registers. Smaller tiles give more blocks.
 TILES = (Tile(32, 64, 5, 16), Tile(64, 64, 6, 16), Tile(64, 64, 6, 8), Tile(32, 64, 5, 8), Tile(32, 32, 4, 4))
 BLOCK = 256
 # Capturing costs the host more than a call without a graph, so it pays only for a shape that keeps coming back. These
