@@ -19,7 +19,7 @@ from pydantic import BaseModel
 
 from flowdistill.cli.common import STDIN, ModelOptions
 from flowdistill.inference.batch import WRITERS, Batch, BatchRecord, RankedClass, Worker
-from flowdistill.inference.prediction import Prediction, average_predictions
+from flowdistill.inference.prediction import Prediction
 from flowdistill.inference.stream_log import append_results
 from flowdistill.inference.video import without_secrets
 from pipeline_lib.artifacts.atomic import atomic_path, write_bytes
@@ -120,21 +120,16 @@ class Classify(BaseModel):
 
     def start(self, options: ModelOptions) -> Worker:
         """Load the models."""
-        predictors = [options.load(name) for name in self.models]
-        for name, predictor in zip(self.models, predictors, strict=True):
-            predictor.adapter.check_classifier()
-            predictor.adapter.protocol(self.num_clips, self.num_crops, default_clips=1)
-            if predictor.classes != predictors[0].classes:
-                raise UserError(f"{name} and {self.models[0]} have different classes, so they cannot be averaged.")
-        multi_label = any(predictor.config.multi_label for predictor in predictors)
+        from flowdistill.inference.load import average_models
+
+        predictor = average_models([options.load(name) for name in self.models], self.average)
+        predictor.check_classifier(self.num_clips, self.num_crops)
 
         def run(video: str) -> BatchRecord:
-            predictions = [
-                predictor.predict(video, num_clips=self.num_clips, num_crops=self.num_crops) for predictor in predictors
-            ]
-            return to_result(video, average_predictions(predictions, self.average, multi_label), self.top)
+            prediction = predictor.predict(video, num_clips=self.num_clips, num_crops=self.num_crops)
+            return to_result(video, prediction, self.top)
 
-        return Worker(run, digest([predictor.digest for predictor in predictors]))
+        return Worker(run, predictor.digest)
 
 
 class Embed(BaseModel):

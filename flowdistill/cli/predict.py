@@ -80,9 +80,10 @@ def predict(
     videos: Annotated[
         list[str],
         Argument(
-            help="The output folder of `fit` (omit it if you use --experiment or --weights), followed by the videos. "
-            "These can be files, folders, globs, s3:// URLs or .txt lists of paths, or a single stream: camera:0, "
-            "rtsp://…, or - for standard input."
+            help="The model, followed by the videos. The model is an output folder of `distill`, `fit` or `export`, an "
+            "experiment, or a weights file. Omit it if you use --experiment or --weights. Videos can be files, "
+            "folders, globs, s3:// URLs or .txt lists of paths, or a single stream: camera:0, rtsp://…, or - for "
+            "standard input."
         ),
     ],
     experiment: Annotated[
@@ -102,11 +103,12 @@ def predict(
         str | None,
         _clip_option(
             help="The number of evenly spaced clips per video, or `all_frames` for one long clip.",
-            show_default="10; 1 for a stream",
+            show_default="as in the evaluation",
         ),
     ] = None,
     crops: Annotated[
-        Literal[1, 3] | None, _clip_option(help="The number of spatial crops per clip.", show_default="1")
+        Literal[1, 3] | None,
+        _clip_option(help="The number of spatial crops per clip.", show_default="as in the evaluation"),
     ] = None,
     every: Annotated[
         float | None, _stream_option(help="Seconds between predictions, for a stream or --boxes.", show_default="1")
@@ -168,13 +170,16 @@ def predict(
     Watch a camera: `flowdistill predict run rtsp://host/live -o log.csv`
     """
     from flowdistill.inference.video import is_camera, without_secrets
+    from flowdistill.runs.spec import find_model
 
     outputs = outputs or []
     models = [*(experiment or ()), *(weights or ())]
     if not models:
         run, *videos = videos
         _check_run(run, videos, outputs, timeline_options)
-        common.reject_options(run, root=options.root != common.DEFAULT_ROOT)
+        is_fit = find_model(Path(run)) is not None
+        common.reject_options(run, root=is_fit and options.root != common.DEFAULT_ROOT)
+        common.reject_options(f"{run}, which is not a model from `fit`", timeline=timeline and not is_fit)
         models = [run]
     common.reject_options("a single model", average=len(models) == 1 and average)
     _check_positive(every=every, window=window)
@@ -207,9 +212,8 @@ def predict(
         common.check_output(output, (".mp4",) if boxes else table_suffixes)
         common.reject_options("--output, because its file extension selects the format", json=as_json)
 
-    is_single = len(videos) == len(models) == 1
     if boxes:
-        if is_stream or not is_single:
+        if is_stream or len(videos) > 1 or len(models) > 1:
             raise UserError("--boxes takes exactly one video file and one model.")
         common.reject_options("--boxes", clips=clips, crops=crops, window=window, json=as_json, profile=profile)
         common.reject_options(f"--boxes {boxes}", every=boxes.endswith(".csv") and every)
@@ -219,11 +223,13 @@ def predict(
 
     num_clips = common.parse_clips(clips) if clips else None
     if is_stream:
-        if not is_single or num_clips == "all_frames":
-            raise UserError("A stream takes exactly one model and no other videos, and --clips must be a number.")
-        common.reject_options("a stream", crops=crops, profile=profile)
+        from flowdistill.inference.load import average_models
+
+        if len(videos) > 1:
+            raise UserError("A stream cannot be combined with other videos.")
+        common.reject_options("a stream", profile=profile)
         return batch.predict_stream(
-            options.load(models[0]),
+            average_models([options.load(name) for name in models], average or "scores"),
             videos[0],
             output,
             top,
@@ -231,6 +237,7 @@ def predict(
             every=every or 1.0,
             window=window,
             num_clips=num_clips,
+            num_crops=crops,
             regions=_regions_of(regions, without_secrets(videos[0])),
             reconnect=math.inf if reconnect is None else reconnect,
         )
@@ -295,15 +302,14 @@ def _regions_of(regions: Regions, video: str) -> list[Region]:
 
 def _check_run(run: str, videos: list[str], outputs: list[Path], timeline_options: TimelineOptions) -> None:
     from flowdistill.runs.options import annotation_files
-    from flowdistill.runs.spec import find_model
+    from pipeline_lib.datasets.matching import VIDEO_SUFFIXES
 
-    if find_model(Path(run)) is None:
+    has_videos = videos or timeline_options.sheet not in (None, "none")
+    if not has_videos or Path(run).suffix.lower() in VIDEO_SUFFIXES:
         raise UserError(
-            f"{run} is not an output folder of `fit` with a trained model. Pass such a folder as the first argument, "
-            "or select a model with --experiment or --weights."
+            "Give a model followed by video files, folders or a stream, as in `predict MODEL VIDEO`. You can also "
+            "select the model with --experiment or --weights, and the videos of a timeline with --sheet."
         )
-    if not videos and timeline_options.sheet in (None, "none"):
-        raise UserError(f"Give video files, folders or a stream after {run}, or a --sheet that lists the videos.")
     for path in filter(None, [*outputs, timeline_options.probabilities, timeline_options.summary]):
         common.check_output(path, inputs=annotation_files(Path(run)))
 

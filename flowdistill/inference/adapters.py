@@ -42,7 +42,8 @@ from flowdistill.frames.views import (
     step_times,
 )
 from flowdistill.inference import hmm
-from flowdistill.inference.prediction import Prediction, video_probabilities
+from flowdistill.inference.averaging import to_probabilities
+from flowdistill.inference.prediction import Prediction
 from flowdistill.inference.video import Stream, boxes_of, newest, sliding_windows
 from flowdistill.runs.layout import RunLayout
 from flowdistill.temporal.events import Span
@@ -108,13 +109,12 @@ class Adapter(ABC):
         """Return the default length of a stream's sliding window, in frames."""
 
     @abstractmethod
-    def protocol(self, num_clips: Any, num_crops: Any, default_clips: int) -> EvalConfig:
-        """Validate the caller's choice of clips and crops.
+    def protocol(self, num_clips: Any = None, num_crops: Any = None) -> EvalConfig:
+        """Return the protocol that the model was evaluated with, changed by any arguments that are not None.
 
         Args:
-            num_clips: A positive number, ``all_frames``, or None for ``default_clips``.
-            num_crops: 1, 3, or None for 1.
-            default_clips: The default of the calling method.
+            num_clips: A positive number, or ``all_frames``.
+            num_crops: 1 or 3.
 
         Raises:
             UserError: If a value is invalid, or if the model does not support multi-clip inference.
@@ -160,15 +160,8 @@ class Adapter(ABC):
             window: The window length in seconds, or None for the model's default.
             protocol: The clips to take from each window.
         """
-        length = max(1, round(window * stream.fps)) if window else self.window(stream.fps, stream.frame_format)
-        for videos, second in sliding_windows(stream, length, step=max(1, round(every * stream.fps))):
-            seconds = len(videos[0]) / stream.fps
-            for region, (name, video) in enumerate(zip(stream.regions, videos, strict=True)):
-                fraction = missing_fraction(stream.missing(region), np.array([second - seconds / 2]), seconds)
-                if fraction.item() > MAX_MISSING_FRACTION:
-                    yield Prediction.blank(self.classes, name, second)
-                else:
-                    yield replace(self.classify(video, protocol), second=second, region=name)
+        for (prediction,) in classify_windows([self], [protocol], [stream], every, window):
+            yield prediction
 
     def timelines(self, observations: Sequence[Observation], cache: Path | None) -> list[Timeline]:
         """Compute a timeline for each region of one trial.
@@ -185,6 +178,42 @@ class Adapter(ABC):
     def clip_network(self, purpose: str) -> "ClipAdapter":
         """Return this adapter if it is a ``ClipAdapter``. Otherwise raise a ``UserError`` that names ``purpose``."""
         raise UserError(f"{purpose} needs an experiment or a pretrained model; {self.name} is from `fit`.")
+
+
+def classify_windows(
+    adapters: Sequence[Adapter],
+    protocols: Sequence[EvalConfig],
+    streams: Sequence[Stream],
+    every: float,
+    window: float | None,
+) -> Iterator[list[Prediction]]:
+    """Yield the predictions of several models for each sliding window and region of one source.
+
+    Args:
+        adapters: The models.
+        protocols: The clips that each model takes from a window.
+        streams: The source in each model's frame format. Models can share a stream.
+        every: Seconds between predictions.
+        window: The window length in seconds, or None for the longest of the models' defaults.
+    """
+    models = list(zip(adapters, protocols, streams, strict=True))
+    window = window or max(
+        adapter.window(stream.fps, stream.frame_format) / stream.fps for adapter, _, stream in models
+    )
+    distinct = sorted(dict.fromkeys(streams), key=lambda stream: stream.fps)
+    slowest = distinct[0]
+    length = max(1, round(window * slowest.fps))
+    step = max(1, round(every * slowest.fps))
+
+    for videos, second in sliding_windows(distinct, length, step):
+        seconds = len(videos[slowest][0]) / slowest.fps
+        for region, name in enumerate(slowest.regions):
+            fraction = missing_fraction(slowest.missing(region), np.array([second - seconds / 2]), seconds)
+            if fraction.item() > MAX_MISSING_FRACTION:
+                predictions = [Prediction.blank(adapter.classes, name) for adapter in adapters]
+            else:
+                predictions = [adapter.classify(videos[stream][region], views) for adapter, views, stream in models]
+            yield [replace(prediction, second=second, region=name) for prediction in predictions]
 
 
 class ClipAdapter(Adapter):
@@ -222,14 +251,18 @@ class ClipAdapter(Adapter):
                 "explicit window: pass window=SECONDS, or --window SECONDS on the command line."
             )
         video = StoredVideo(0, 1, 1, 1, fps, format_fps=frame_format.fps)
-        return clip_span(sampling.num_frames, stored_stride(sampling.stride, sampling.fps, video))
+        num_frames = self.protocol().num_frames or sampling.num_frames
+        return clip_span(num_frames, stored_stride(sampling.stride, sampling.fps, video))
 
-    def protocol(self, num_clips: Any, num_crops: Any, default_clips: int) -> EvalConfig:
-        """Validate the caller's choice of clips and crops, each of which may be None."""
-        num_clips = default_clips if num_clips is None else num_clips
-        num_crops = 1 if num_crops is None else num_crops
+    def protocol(self, num_clips: Any = None, num_crops: Any = None) -> EvalConfig:
+        """Return the protocol that the model was evaluated with, changed by any arguments that are not None."""
+        values = dict(self.trained.config.protocol or EvalConfig())
+        if num_clips not in (None, values["num_clips"]):
+            values |= {"num_clips": num_clips, "min_frames": None, "max_frames": None}
+        if num_crops is not None:
+            values["num_crops"] = num_crops
         try:
-            return EvalConfig(num_clips=num_clips, num_crops=num_crops)
+            return EvalConfig(**values)
         except ValueError:
             raise UserError(
                 f"num_clips must be at least 1 or 'all_frames', and num_crops 1 or 3; got {num_clips!r} and "
@@ -244,8 +277,19 @@ class ClipAdapter(Adapter):
     def classify(self, video: JpegVideo, protocol: EvalConfig) -> Prediction:
         """Classify a video that is in the model's frame format."""
         logits = self._run(video, protocol, TASK.forward(self.model, self.config.modality))
-        probabilities = video_probabilities(logits.numpy(), self.config.multi_label)
-        return Prediction(self.classes, probabilities, len(logits), video.num_frames)
+        probabilities = to_probabilities(logits.numpy(), self.config.multi_label)
+        return Prediction(
+            self.classes,
+            probabilities.mean(axis=0),
+            num_clips=len(logits),
+            num_frames=video.num_frames,
+            thresholds=(0.5,) * len(self.classes) if self.config.multi_label else None,
+            clip_probabilities=probabilities,
+        )
+
+    def clips(self, video: JpegVideo, protocol: EvalConfig) -> Tensor:
+        """Return the network's input for each view of a video, as float32 (views, C, T, H, W) on the CPU."""
+        return self._run(video, protocol, lambda batch: input_clip(batch, self.config.modality).cpu())
 
     def features(self, video: JpegVideo, protocol: EvalConfig, branch: str | None, layer: str | None) -> Tensor:
         """Average the pooled features of the clips, or stack their activations at ``layer``."""
@@ -337,7 +381,7 @@ class ViewAdapter(Adapter):
         """Return the duration of a typical training video, in frames at ``fps``."""
         return max(2, math.ceil(float(self.config.window) * fps))
 
-    def protocol(self, num_clips: Any, num_crops: Any, default_clips: int) -> EvalConfig:
+    def protocol(self, num_clips: Any = None, num_crops: Any = None) -> EvalConfig:
         """Raise ``UserError`` if clips or crops are requested, because this model always sees the whole video."""
         if num_clips is not None or num_crops is not None:
             raise UserError(f"{self.name} always uses the whole video, so the number of clips or crops cannot be set.")

@@ -32,8 +32,9 @@ from flowdistill.inference.adapters import Adapter, ClipAdapter, EventAdapter, V
 from flowdistill.inference.native import LIBRARIES, NativeExport, export_native, run_script
 from flowdistill.runs.options import stored_path
 from pipeline_lib.artifacts.atomic import publish, unshare, write_bytes
-from pipeline_lib.artifacts.layout import SCORES, Layout
-from pipeline_lib.artifacts.provenance import code_label, read_record
+from pipeline_lib.artifacts.evaluations import was_computed_from
+from pipeline_lib.artifacts.layout import METRICS, Layout
+from pipeline_lib.artifacts.provenance import code_label
 from pipeline_lib.config.registry import streams
 from pipeline_lib.models.inception3d import InceptionHead
 from pipeline_lib.models.layers import PaddedConv3d, PaddedMaxPool3d
@@ -139,6 +140,16 @@ class LoadedWeights(NamedTuple):
     content: bytes
     metadata: dict[str, Any]
 
+    def evaluations(self) -> list[Path]:
+        """List the folders with evaluations of these very weights, if the file is still in its output root."""
+        layout = Layout.above(self.path)
+        spec = self.metadata.get("specification", {})
+        if layout is None or "experiment" not in spec:
+            return []
+        content = self.metadata.get("provenance", {}).get("content")
+        metrics = layout.evaluated(spec["experiment"], spec.get("split", 1), spec.get("seed", 0))
+        return [path.parent for path in metrics if was_computed_from(path.parent, content)]
+
 
 def export_model(adapter: Adapter, weights: LoadedWeights, folder: Path, onnx: bool, pytorch: bool | None) -> list[str]:
     """Write a model and its model card into a folder, and return the names of the files and subfolders written.
@@ -237,15 +248,6 @@ def _describe_experiment(adapter: ClipAdapter, weights: LoadedWeights) -> dict[s
     provenance = metadata.get("provenance", {})
     inputs = provenance.get("beside") or {}
 
-    # Evaluations can only be found if the weights are still in their output root. They are checked against the weights,
-    # because the experiment may have been retrained since.
-    layout = Layout(weights.path.parent.parent.parent.parent)
-    evaluations = []
-    for path in layout.evaluated(adapter.name, spec.get("split", 1), spec.get("seed", 0)):
-        record = read_record(path.with_name(SCORES))
-        if record is None or provenance.get("content") in record["inputs"].values():
-            evaluations.append(path)
-
     return {
         "spec": spec,
         "version": code_label(provenance) if isinstance(provenance.get("code"), dict) else provenance.get("version"),
@@ -253,7 +255,7 @@ def _describe_experiment(adapter: ClipAdapter, weights: LoadedWeights) -> dict[s
         "sampling": metadata["config"]["sampling"],
         "modalities": streams(adapter.config.modality),
         "clip_shape": ", ".join(map(str, _clip_shape(adapter))),
-        "evaluations": {path.parent.name: parse_json(path.read_text("utf-8")) for path in evaluations},
+        "evaluations": {path.name: parse_json((path / METRICS).read_text("utf-8")) for path in weights.evaluations()},
     }
 
 

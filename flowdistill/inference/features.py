@@ -30,7 +30,7 @@ from pipeline_lib.artifacts.checksums import digest
 from pipeline_lib.artifacts.locks import artifact_lock
 from pipeline_lib.artifacts.progress import Progress, hidden_progress
 from pipeline_lib.config.data import FrameFormat
-from pipeline_lib.config.experiments import IMPORTED, PUBLISHERS, EvalConfig
+from pipeline_lib.config.experiments import IMPORTED, PUBLISHERS
 from pipeline_lib.config.registry import streams
 from pipeline_lib.loading.eval_clips import PIXELS_PER_PASS, ProtocolClips
 from pipeline_lib.models.backbone import FrozenBackbone
@@ -49,7 +49,6 @@ BLOCK_SECONDS = 30
 _MAX_BLOCK_FRAMES = 1800
 
 _CLIPS_PER_PASS = 8
-_CENTER_CLIP = EvalConfig(num_clips=1)
 _DEFAULT_WINDOW = 1.0
 
 
@@ -182,6 +181,8 @@ def _clip_track(adapter: ClipAdapter, fps: float, span: float) -> WindowedModel:
     sampling = adapter.trained.sampling
     frame_format = adapter.config.frame_format_for(fps)
     is_fixed = sampling.spacing != "segments"
+    # A window of a fixed length has room for only one clip.
+    protocol = adapter.protocol(num_clips=1 if is_fixed else None)
     if is_fixed:
         rate = stored_fps(fps, frame_format)
         span = adapter.window(rate, frame_format) / rate
@@ -194,9 +195,9 @@ def _clip_track(adapter: ClipAdapter, fps: float, span: float) -> WindowedModel:
             # A clip with a fixed stride cannot shrink at the ends of a recording, so it moves inward.
             starts = starts.clip(0, max(0, video.num_frames / video.fps - span))
         index = adapter.index(video).windows(np.zeros(len(starts), int), starts, starts + span)
-        clips = ProtocolClips(index, _CENTER_CLIP, sampling, modalities, clips_per_pass=batch_size)
+        clips = ProtocolClips(index, protocol, sampling, modalities, clips_per_pass=batch_size)
         for window in video_outputs(clips, forward, adapter.device):
-            yield window.outputs[0].float().numpy()
+            yield torch.stack(window.outputs).mean(dim=0).float().numpy()
 
     return WindowedModel(span, frame_format, embed)
 
@@ -279,7 +280,7 @@ class Extractor:
                 self.models.append(FrozenBackbone(model, int8=False).to(self.device))
                 self.digests.append(weights_digest(fetch(model)))
             else:
-                self.models.append(model.adapter)
+                self.models += [member.adapter for member in model.members]
                 self.digests.append(model.digest)
 
         if window and all(
@@ -318,7 +319,7 @@ class Extractor:
                 features = partial(_backbone_features, model, self.device)
                 tracks.append(_window_track(features, frame_format, self.window))
             else:
-                features = partial(model.features, protocol=_CENTER_CLIP, branch=None, layer=None)
+                features = partial(model.features, protocol=model.protocol(), branch=None, layer=None)
                 tracks.append(_window_track(features, model.config.frame_format, self.window))
         return tracks
 

@@ -17,7 +17,7 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
-from flowdistill.inference.prediction import video_probabilities
+from flowdistill.inference.averaging import to_probabilities
 from pipeline_lib.config.experiments import EvalConfig
 from pipeline_lib.evaluation.evaluate import TrainedNetwork
 from pipeline_lib.loading.dataset import ClipReader
@@ -194,7 +194,7 @@ def grad_cam(
     requests = clips.of(0)
     candidates = _candidates(network, layer, requests[0].num_frames, requests[0].crop)
     (video,) = video_outputs(clips, trained.computed(TASK.forward(network, modality)), trained.device)
-    probabilities = video_probabilities(torch.stack(video.outputs).numpy(), trained.config.multi_label)
+    probabilities = to_probabilities(torch.stack(video.outputs).numpy(), trained.config.multi_label).mean(axis=0)
     label = int(np.argmax(probabilities)) if class_name is None else trained.classes.index(class_name)
 
     def upsampled_maps(name: str, batch: dict[str, Tensor]) -> list[Tensor | None]:

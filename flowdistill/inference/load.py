@@ -1,6 +1,8 @@
 """Create models by name, and find and load their weights."""
 
-from collections.abc import Iterable
+import logging
+from collections.abc import Iterable, Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -11,22 +13,25 @@ from flowdistill.encoders.fitted_model import FusedModel
 from flowdistill.inference.adapters import ClipAdapter, EventAdapter, ViewAdapter
 from flowdistill.inference.encoder_plugins import load_encoder_plugins
 from flowdistill.inference.export import LoadedWeights
-from flowdistill.inference.predictor import Predictor
+from flowdistill.inference.predictor import EnsemblePredictor, Predictor
 from flowdistill.runs.layout import FUSION
 from flowdistill.runs.options import locate_backbone, run_plugins
 from flowdistill.runs.spec import FusedConfig, find_model, run_layout
+from pipeline_lib.artifacts.evaluations import main_protocols, was_computed_from
 from pipeline_lib.artifacts.fingerprint import PLUGIN_PREFIX
-from pipeline_lib.artifacts.layout import Layout
+from pipeline_lib.artifacts.layout import METRICS, SCORES, Layout
 from pipeline_lib.artifacts.plugin_edits import check_unedited
-from pipeline_lib.artifacts.provenance import read_metadata, read_weights_file
+from pipeline_lib.artifacts.provenance import artifact_digest, read_metadata, read_record, read_weights_file
 from pipeline_lib.config.errors import parsed
-from pipeline_lib.config.experiments import IMPORTED, PUBLISHERS, check_not_imported
+from pipeline_lib.config.experiments import IMPORTED, PUBLISHERS, Averaged, EvalConfig, check_not_imported
+from pipeline_lib.config.inference import EnsembleConfig
 from pipeline_lib.config.models import ModelConfig
 from pipeline_lib.config.registry import plugin_modules
 from pipeline_lib.evaluation.evaluate import load_trained
 from pipeline_lib.models.base import VideoNetwork
 from pipeline_lib.models.build import build_model
 from pipeline_lib.models.initialize import initialize
+from pipeline_lib.models.io import serialize_weights
 from pipeline_lib.models.pretrained.hub import fetched, unfetchable
 from pipeline_lib.models.pretrained.importer import import_checkpoint
 from pipeline_lib.models.pretrained.sources import find_source
@@ -34,7 +39,9 @@ from pipeline_lib.plugins import list_models, load_plugins
 from pipeline_lib.tasks.files import read_metrics
 from pipeline_lib.utils.device import choose_device
 from pipeline_lib.utils.errors import UserError
-from pipeline_lib.utils.suggestions import suggest
+from pipeline_lib.utils.safe_load import parse_json
+
+logger = logging.getLogger(__name__)
 
 
 def load_model(
@@ -49,6 +56,8 @@ def load_model(
     backbone: str | Path | None = None,
 ) -> Predictor:
     """Load a trained or pretrained model for inference.
+
+    By default, an experiment or an ensemble reproduces its evaluation with the first of its ``protocols``.
 
     Args:
         name: The output folder of ``flowdistill fit`` or ``flowdistill export``, the name of a trained experiment, the
@@ -108,16 +117,89 @@ def load_model(
     elif is_pretrained:
         path = find_imported(layout, str(name))
     else:
+        evaluation = _main_evaluation([metrics.parent for metrics in layout.evaluated(str(name), split, seed)])
+        if evaluation and parse_json((evaluation / METRICS).read_bytes()).get("members"):
+            return _load_ensemble(layout, evaluation, device, num_threads)
         path = find_weights(layout, str(name), split, seed)
+    return _load_network(path, device, num_threads)
 
+
+def _protocol_of(evaluation: Path) -> EvalConfig | None:
+    """Read the protocol from the folder of an evaluation. Return None if its scores are gone."""
+    record = read_record(evaluation / SCORES)
+    return parsed(EvalConfig, record["parameters"]["protocol"], str(evaluation)) if record else None
+
+
+def _main_evaluation(evaluations: Sequence[Path], saved: EvalConfig | None = None) -> Path | None:
+    """Select a replicate's evaluation with its first protocol, or else with the protocol ``saved`` in its weights."""
+    for folder in evaluations:
+        layout = Layout.above(folder / METRICS)
+        if layout and main_protocols(layout).get(folder.parent.parent.name) == folder.name:
+            return folder
+    return next((folder for folder in evaluations if saved in (None, _protocol_of(folder))), None)
+
+
+def _load_network(path: Path, device: str, num_threads: int, evaluation: Path | None = None) -> Predictor:
+    """Load a weights file, with the protocol of the given evaluation or else of its main one."""
     weights = LoadedWeights(path.absolute(), *read_weights_file(path))
     trained = load_trained(path, device)
+    config = trained.config
     if read_metadata(path).get("provenance") != weights.metadata.get("provenance"):
         raise UserError(f"{path} was replaced while it was being loaded. Try again.")
-    if trained.config.frame_format is None:
+    if config.frame_format is None:
         raise UserError(f"{path} does not record its frame format. Train the model again.")
-    _check_model_plugin(trained.config.model.name)
+    _check_model_plugin(config.model.name)
+
+    # Changing an experiment's protocols does not rewrite its weights.
+    evaluation = evaluation or _main_evaluation(weights.evaluations(), config.protocol)
+    protocol = _protocol_of(evaluation) if evaluation and config.task == "classification" else None
+    if protocol and protocol != config.protocol:
+        trained = replace(trained, config=config.model_copy(update={"protocol": protocol}))
+        weights.metadata["config"]["protocol"] = protocol.model_dump(mode="json")
+        weights = weights._replace(content=serialize_weights(safetensors.torch.load(weights.content), weights.metadata))
     return Predictor(ClipAdapter(trained, num_threads), num_threads, weights)
+
+
+def _load_ensemble(layout: Layout, evaluation: Path, device: str, num_threads: int) -> EnsemblePredictor:
+    """Load the ensemble whose evaluation is in the given folder."""
+    metrics = read_metrics(evaluation / METRICS)
+    name = metrics["experiment"]
+    all_weights = metrics.get("weights") or [1 / len(metrics["members"])] * len(metrics["members"])
+    weights = {member: weight for member, weight in zip(metrics["members"], all_weights, strict=True) if weight}
+
+    members = []
+    for member in weights:
+        experiment, _, replicate = member.partition("/")
+        split, seed = map(int, replicate.split("-"))
+        path = find_weights(layout, experiment, split, seed)
+        members.append(_load_network(path, device, num_threads, evaluation))
+
+        scores = layout.scores(experiment, split, seed, evaluation.name)
+        is_current = was_computed_from(scores.parent, artifact_digest(path))
+        if not is_current or (scores.is_file() and not was_computed_from(evaluation, artifact_digest(scores))):
+            logger.warning(f"{member} has changed since {name} was evaluated. Run the workflow again to update it.")
+            metrics["metrics"] = {}
+
+    summary = {key: metrics[key] for key in ("num_videos", "metrics")}
+    ensemble = EnsembleConfig(
+        name=name,
+        weights=weights.values(),
+        average=metrics["average"],
+        # The score file has one row per video unless the members had the same views.
+        per_view=metrics.get("num_clips", 0) > metrics["num_videos"],
+        evaluations={evaluation.name: summary} if metrics["metrics"] else {},
+    )
+    return EnsemblePredictor(members, ensemble)
+
+
+def average_models(models: Sequence[Predictor], average: Averaged = "scores") -> Predictor:
+    """Combine models into an ensemble with equal weights. Return a single model unchanged."""
+    if len(models) == 1:
+        return models[0]
+    name = " + ".join(model.name for model in models)
+    return EnsemblePredictor(
+        models, EnsembleConfig(name=name, weights=[1 / len(models)] * len(models), average=average)
+    )
 
 
 def _check_model_plugin(name: str) -> None:
@@ -217,16 +299,9 @@ def find_weights(layout: Layout, experiment: str, split: int, seed: int) -> Path
 
     check_not_imported(experiment)
     for metrics in map(read_metrics, layout.evaluated(experiment, split, seed)):
-        # Each member is NAME/SPLIT-SEED.
-        members = [str(layout.weights(*run.replace("-", "/").split("/"))) for run in metrics.get("members", [])]
-        if members:
-            options = [word for member in members for word in ("--weights", member)]
-            if metrics.get("average") == "logits":
-                options += ["--average", "logits"]
-            raise UserError(
-                f"{experiment} is an ensemble and has no weights of its own. Average its members with "
-                f"`{suggest('predict', 'VIDEO', *options, with_config=False)}`."
-            )
+        if metrics.get("members"):
+            members = ", ".join(metrics["members"])
+            raise UserError(f"{experiment} is an ensemble and has no weights of its own. Its members are {members}.")
 
     folder = Path(experiment)
     trained = ", ".join(layout.trained()) or "none"

@@ -1,13 +1,11 @@
 """The result of classifying a video."""
 
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field
 from datetime import datetime
 
 import numpy as np
-from scipy.special import expit, logit, softmax
 
-from pipeline_lib.config.experiments import Averaged
 from pipeline_lib.utils.errors import UserError
 
 
@@ -21,13 +19,15 @@ class Prediction:
         num_clips: Number of clips, counting each crop, or the number of views of a model from ``fit``.
         num_frames: Number of frames in the video or window, after resampling.
         second: When the window ends, in seconds from the start of the stream. None for a whole video.
-        thresholds: The decision threshold of each class, for a multi-label model from ``fit``.
+        thresholds: The decision threshold of each class, for a multi-label model.
         unfamiliar: Whether the video is unlike all training videos, in which case even a high probability is
             unreliable. Only models from ``fit`` detect this; for other models it is None.
         region: The name of the region of the frame, or empty for the whole frame.
         time: The local wall-clock time that corresponds to ``second``. Only set for a camera, a network stream or a
             pipe.
         missing: Whether the stream delivered no new image. The probabilities are then NaN, and there are no labels.
+        clip_probabilities: float64 array of shape (num_clips, num_classes). None for an ensemble or a model from
+            ``fit``.
     """
 
     classes: tuple[str, ...]
@@ -40,6 +40,7 @@ class Prediction:
     region: str = ""
     time: datetime | None = None
     missing: bool = False
+    clip_probabilities: np.ndarray | None = field(default=None, repr=False)
 
     @classmethod
     def blank(cls, classes: tuple[str, ...], region: str, second: float | None = None) -> "Prediction":
@@ -85,30 +86,3 @@ def top_classes(classes: Sequence[str], probabilities: np.ndarray, k: int) -> li
     if k < 1:
         raise UserError(f"k must be at least 1, got {k}.")
     return [(classes[label], float(probabilities[label])) for label in np.argsort(-probabilities, kind="stable")[:k]]
-
-
-def video_probabilities(logits: np.ndarray, multi_label: bool) -> np.ndarray:
-    """Convert the logits (clips, classes) of a video to float64 probabilities (classes,), averaged over its clips."""
-    logits = logits.astype(np.float64)
-    probabilities = expit(logits) if multi_label else softmax(logits, axis=-1)
-    return np.asarray(probabilities.mean(axis=0))
-
-
-def average_predictions(
-    predictions: Sequence[Prediction], average: Averaged = "scores", multi_label: bool = False
-) -> Prediction:
-    """Average the predictions of models with the same classes. Clip and frame counts come from the last model.
-
-    ``logits`` averages log probabilities per video. An ensemble's evaluation does so per clip, so with several clips
-    its scores differ slightly. With ``multi_label``, classes are independent, and the log odds of each are averaged.
-    """
-    scores = np.stack([prediction.probabilities for prediction in predictions])
-    if average == "logits" and multi_label:
-        epsilon = np.finfo(np.float64).eps
-        mean = expit(logit(scores.clip(epsilon, 1 - epsilon)).mean(axis=0))
-    elif average == "logits":
-        mean = softmax(np.log(np.maximum(scores, np.finfo(np.float64).tiny)).mean(axis=0), axis=-1)
-    else:
-        mean = scores.mean(axis=0)
-    verdicts = [prediction.unfamiliar for prediction in predictions if prediction.unfamiliar is not None]
-    return replace(predictions[-1], probabilities=mean, unfamiliar=max(verdicts, default=None))

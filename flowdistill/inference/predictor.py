@@ -4,16 +4,19 @@ import hashlib
 import logging
 import math
 from collections.abc import Iterator, Sequence
-from functools import partial
+from dataclasses import replace
+from functools import cache, partial
 from pathlib import Path
-from typing import Literal, TypeAlias
+from typing import Any, Literal, TypeAlias
 
+import numpy as np
 import torch
 
 from flowdistill.frames.durations import measure
 from flowdistill.frames.in_memory import JpegVideo, decode_file, encode_frames, probe_video, to_uint8
 from flowdistill.frames.sliding_windows import aspect_ratio, describe_missing
-from flowdistill.inference.adapters import Adapter
+from flowdistill.inference.adapters import Adapter, classify_windows
+from flowdistill.inference.averaging import average_members
 from flowdistill.inference.export import LoadedWeights, export_model
 from flowdistill.inference.gradcam import GradCam, Over, grad_cam
 from flowdistill.inference.prediction import Prediction
@@ -34,6 +37,8 @@ from flowdistill.temporal.events import list_spans, total_seconds
 from flowdistill.temporal.observation import Observation, group_by_trial
 from flowdistill.temporal.regions import Region, make_region
 from flowdistill.temporal.timeline import Timeline
+from pipeline_lib.artifacts.checksums import digest
+from pipeline_lib.config.inference import EnsembleConfig
 from pipeline_lib.tasks.flow_probe.scores import PredictedFlow
 from pipeline_lib.utils.errors import UserError
 
@@ -61,27 +66,47 @@ class Predictor:
     has its own rate, so passing ``fps`` with one is an error.
 
     Attributes:
-        model: For an experiment, the frozen ``nn.Module`` in eval mode, which takes float32 clips (B, C, T, H, W) in
-            [-1, 1]. A model from ``fit`` has the attributes ``encoders`` and ``heads``.
-        config: The model's architecture and preprocessing settings.
+        name: The model's name in messages.
         classes: Class names in the order of the probabilities.
         device: The device that the model runs on.
-        path: The weights file that the model was loaded from.
+        path: The weights file that the model was loaded from. None for an ensemble.
     """
 
     def __init__(self, adapter: Adapter, num_threads: int = 1, weights: LoadedWeights | None = None) -> None:
-        self.adapter = adapter
+        self._adapter = adapter
+        self._weights = weights
         self.num_threads = num_threads
         self.path = weights.path if weights else None
         self.digest = hashlib.sha256(weights.content).hexdigest() if weights else ""
-        self._weights = weights
-        self.model = adapter.model
-        self.config = adapter.config
+        self.name = adapter.name
         self.classes = adapter.classes
         self.device = adapter.device
 
     def __repr__(self) -> str:
-        return f"Predictor({self.adapter.name!r}, num_classes={len(self.classes)})"
+        return f"{type(self).__name__}({self.name!r}, num_classes={len(self.classes)})"
+
+    @property
+    def members(self) -> tuple["Predictor", ...]:
+        """The members of an ensemble, except for those with a weight of 0. Any other model is its own only member."""
+        return (self,)
+
+    @property
+    def adapter(self) -> Adapter:
+        """The implementation for this kind of model."""
+        return self._adapter
+
+    @property
+    def model(self) -> Any:
+        """The frozen ``nn.Module`` of an experiment in eval mode, which takes the output of :meth:`preprocess`.
+
+        A model from ``fit`` has the attributes ``encoders`` and ``heads``. For an ensemble, use :attr:`members`.
+        """
+        return self.adapter.model
+
+    @property
+    def config(self) -> Any:
+        """The model's architecture and preprocessing settings. For an ensemble, use :attr:`members`."""
+        return self.adapter.config
 
     def predict(
         self,
@@ -91,14 +116,14 @@ class Predictor:
         num_clips: NumClips | None = None,
         num_crops: Literal[1, 3] | None = None,
     ) -> Prediction:
-        """Classify a video with the same preprocessing as in evaluation, and warn if it is ``unfamiliar``.
+        """Classify a video exactly as in the model's evaluation, and warn if it is ``unfamiliar``.
 
         Args:
             video: The video.
             fps: Frame rate of an array or tensor.
-            num_clips: Number of uniformly spaced clips, 10 by default, or ``all_frames`` for one clip of the whole
-                video. A model from ``fit`` takes neither clips nor crops.
-            num_crops: 1 for the center crop, or 3 crops along the longer side.
+            num_clips: Number of uniformly spaced clips, or ``all_frames`` for one clip of the whole video. Defaults to
+                that of the evaluation, or 10 for a pretrained model. A model from ``fit`` takes no clips or crops.
+            num_crops: 1 for the center crop, or 3 crops along the longer side. Defaults to that of the evaluation.
 
         Raises:
             UserError: If the model is not a classifier, the video is unreadable, or an argument is invalid.
@@ -111,18 +136,53 @@ class Predictor:
             >>> name in predictor.classes
             True
         """
-        self.adapter.check_classifier()
-        protocol = self.adapter.protocol(num_clips, num_crops, default_clips=10)
+        self.check_classifier(num_clips, num_crops)
         check_fps(fps, is_file(video))
-        prediction = self.adapter.stored_prediction(video)
-        if prediction is None:
-            frames = self.read(video, fps)
-            prediction = self.adapter.classify(frames, protocol)
-            self.adapter.check_length(frames.num_frames / frames.fps, video_name(video))
+        adapters = [member.adapter for member in self.members]
+        predictions = list(filter(None, (adapter.stored_prediction(video) for adapter in adapters)))
+        if len(predictions) < len(adapters):
+            predictions = []
+            for adapter, frames in zip(adapters, self._read(adapters, video, fps), strict=True):
+                predictions.append(adapter.classify(frames, adapter.protocol(num_clips, num_crops)))
+                adapter.check_length(frames.num_frames / frames.fps, video_name(video))
 
+        prediction = self._combine(predictions)
         if prediction.unfamiliar:
             logger.warning(f"{video_name(video)} is unlike the training videos, so its prediction is unreliable.")
         return prediction
+
+    def check_classifier(self, num_clips: NumClips | None = None, num_crops: Literal[1, 3] | None = None) -> None:
+        """Raise ``UserError`` unless the model can classify videos with these arguments of :meth:`predict`."""
+        for member in self.members:
+            member.adapter.check_classifier()
+            member.adapter.protocol(num_clips, num_crops)
+
+    def _combine(self, predictions: Sequence[Prediction]) -> Prediction:
+        """Combine the predictions of the members."""
+        return predictions[0]
+
+    def preprocess(self, video: Video, *, fps: float | None = None) -> torch.Tensor:
+        """Convert a video to the input of :attr:`model`, including the optical flow if the network takes it.
+
+        Args:
+            video: The video.
+            fps: Frame rate of an array or tensor.
+
+        Returns:
+            The clips that :meth:`predict` averages over, as a float32 CPU tensor (views, C, T, H, W) in [-1, 1].
+
+        Raises:
+            UserError: If the model is an ensemble or comes from ``fit``, or the video is unreadable.
+
+        Examples:
+            >>> from flowdistill import load_model
+            >>> predictor = load_model("d3d_demo", device="cpu")
+            >>> logits = predictor.model(predictor.preprocess("video.mp4"))
+            >>> len(logits.softmax(dim=1).mean(dim=0)) == len(predictor.classes)
+            True
+        """
+        network = self.adapter.clip_network("preprocess")
+        return network.clips(self.read(video, fps), network.protocol())
 
     def timeline(self, video: VideoFile | Observation, *, cache: Path | None = None) -> Timeline:
         """Detect events in a video file of any length, using a model from ``fit``.
@@ -196,7 +256,8 @@ class Predictor:
         every: float = 1.0,
         window: float | None = None,
         fps: float | None = None,
-        num_clips: int | None = None,
+        num_clips: NumClips | None = None,
+        num_crops: Literal[1, 3] | None = None,
         regions: Sequence[Region] = (),
         reconnect: float = math.inf,
     ) -> Iterator[Prediction]:
@@ -216,7 +277,8 @@ class Predictor:
             every: Seconds between predictions.
             window: Seconds per prediction. Defaults to the span of a training clip.
             fps: Frame rate of an iterable of frames.
-            num_clips: Number of uniformly spaced clips per window, 1 by default.
+            num_clips: Number of uniformly spaced clips per window. Defaults to that of the evaluation.
+            num_crops: As in :meth:`predict`.
             regions: Named rectangles to classify separately. By default, the whole frame is classified.
             reconnect: How long to keep trying to reconnect to a camera, in seconds. Predictions are marked ``missing``
                 during an outage, and at any other time when no new frame arrives.
@@ -234,19 +296,29 @@ class Predictor:
         for name, seconds in {"every": every, "window": window}.items():
             if seconds is not None and not 0 < seconds < math.inf:
                 raise UserError(f"{name} must be a positive number of seconds, got {seconds}.")
-        self.adapter.check_window(window)
+        adapters = [member.adapter for member in self.members]
+        for adapter in adapters:
+            adapter.check_window(window)
+            adapter.check_classifier()
         check_fps(fps, is_file(source))
-        self.adapter.check_classifier()
-        protocol = self.adapter.protocol(num_clips, None, default_clips=1)
+        protocols = [adapter.protocol(num_clips, num_crops) for adapter in adapters]
         crops = _validate_regions(regions)
+        first, *others = adapters
 
         def predict(stream: Stream) -> Iterator[Prediction]:
             for name, box in zip(stream.regions, boxes_of(crops), strict=True):
-                self.adapter.check_shape(aspect_ratio(box, stream.reader.size), name or "The stream")
-            return self.adapter.stream(stream, every, window, protocol)
+                first.check_shape(aspect_ratio(box, stream.reader.size), name or "The stream")
+            if not others:
+                return first.stream(stream, every, window, protocols[0])
 
-        choose_format = partial(self.adapter.frame_format, name="The stream")
-        connect = partial(open_stream, source, fps or self.adapter.default_fps, choose_format, crops)
+            streams = [stream]
+            for adapter in others:
+                frame_format = adapter.frame_format(stream.reader.fps, "The stream")
+                streams.append(stream if frame_format == stream.frame_format else stream.fork(frame_format, crops))
+            return map(self._combine, classify_windows(adapters, protocols, streams, every, window))
+
+        choose_format = partial(first.frame_format, name="The stream")
+        connect = partial(open_stream, source, fps or self._default_fps, choose_format, crops)
         blanks = [Prediction.blank(self.classes, region.name if region else "") for region in crops]
         return watch(connect, predict, blanks, every, reconnect)
 
@@ -267,12 +339,12 @@ class Predictor:
             branch: For a model from ``fit``, the name of one input view. By default all are concatenated.
             layer: For all other models, a layer name from ``model.endpoints``.
             fps: Frame rate of an array or tensor.
-            num_clips: As in :meth:`predict`, but 1 by default.
+            num_clips: As in :meth:`predict`.
             num_crops: As in :meth:`predict`.
 
         Returns:
             A float32 CPU tensor of shape (D,). With ``layer`` it is (clips, C, T, H, W), or (clips, num_classes) for
-            ``logits``.
+            ``logits``. An ensemble concatenates the features of its members, and does not take ``layer``.
 
         Raises:
             UserError: If the branch or layer is unknown, the video is unreadable, or an argument is invalid.
@@ -285,8 +357,11 @@ class Predictor:
             >>> predictor.features("video.mp4", layer="Mixed_4f").ndim
             5
         """
-        protocol = self.adapter.protocol(num_clips, num_crops, default_clips=1)
-        return self.adapter.features(self.read(video, fps), protocol, branch, layer)
+        adapters = [self.adapter] if layer else [member.adapter for member in self.members]
+        features = []
+        for adapter, frames in zip(adapters, self._read(adapters, video, fps), strict=True):
+            features.append(adapter.features(frames, adapter.protocol(num_clips, num_crops), branch, layer))
+        return torch.cat(features)
 
     def export(self, folder: str | Path, *, onnx: bool = True, pytorch: bool | None = None) -> list[str]:
         """Export the loaded model, with a model card (``README.md``) that shows how to run each format.
@@ -309,8 +384,9 @@ class Predictor:
             UserError: If unrelated files would be overwritten, or if a format cannot represent the model. An earlier
                 export is then left unchanged.
         """
+        adapter = self.adapter
         assert self._weights is not None
-        return export_model(self.adapter, self._weights, Path(folder), onnx, pytorch)
+        return export_model(adapter, self._weights, Path(folder), onnx, pytorch)
 
     def gradcam(
         self,
@@ -344,7 +420,7 @@ class Predictor:
             True
         """
         clips = self.adapter.clip_network("Grad-CAM")
-        protocol = clips.protocol(num_clips, 1, 1)
+        protocol = clips.protocol(num_clips, 1)
         return grad_cam(clips.trained, clips.index(self.read(video, fps)), protocol, class_name, endpoint, over)
 
     def flow(self, video: Video, num_clips: Literal[1, "all_frames"] = 1, fps: float | None = None) -> PredictedFlow:
@@ -364,16 +440,87 @@ class Predictor:
         if num_clips not in (1, "all_frames"):
             raise UserError(f"num_clips must be 1 or 'all_frames', got {num_clips!r}.")
         clips = self.adapter.clip_network("Decoding flow")
-        return clips.flow(self.read(video, fps), clips.protocol(num_clips, 1, 1))
+        return clips.flow(self.read(video, fps), clips.protocol(num_clips, 1))
 
     def read(self, video: Video, fps: float | None = None) -> JpegVideo:
         """Convert a video to the model's frame format and frame rate."""
+        return self._read([self.adapter], video, fps)[0]
+
+    @property
+    def _default_fps(self) -> float:
+        return max(member.adapter.default_fps for member in self.members)
+
+    def _read(self, adapters: Sequence[Adapter], video: Video, fps: float | None) -> list[JpegVideo]:
+        """Convert a video to the frame format of each model. Models with the same format share the frames."""
         check_fps(fps, is_file(video))
         name = video_name(video)
         if not is_file(video):
-            fps = fps or self.adapter.default_fps
-            return encode_frames(to_uint8(video), fps, self.adapter.frame_format(fps, name))
+            fps = fps or self._default_fps
+            encode = cache(partial(encode_frames, to_uint8(video), fps))
+            return [encode(adapter.frame_format(fps, name)) for adapter in adapters]
+
         with as_file(video) as path:
             probe = probe_video(path)
-            frame_format = self.adapter.frame_format(probe.fps, name)
-            return decode_file(path, frame_format, self.num_threads, probe, warn_if_flat=self.adapter.needs_contrast)
+            decode = cache(partial(decode_file, path, num_threads=self.num_threads, probe=probe))
+            return [
+                decode(adapter.frame_format(probe.fps, name), warn_if_flat=adapter.needs_contrast)
+                for adapter in adapters
+            ]
+
+
+class EnsemblePredictor(Predictor):
+    """A weighted average of classifiers, each with its own preprocessing.
+
+    Args:
+        members: Single models with the same classes.
+        ensemble: Their weights, and what is averaged.
+    """
+
+    def __init__(self, members: Sequence[Predictor], ensemble: EnsembleConfig) -> None:
+        first = members[0]
+        for member in members:
+            if member.classes != first.classes or member.config.multi_label != first.config.multi_label:
+                raise UserError(
+                    f"{member.name} and {first.name} have different classes, or only one of them is multi-label, so "
+                    "they cannot be averaged."
+                )
+
+        super().__init__(first.adapter, first.num_threads)
+        self._members = tuple(members)
+        self.ensemble = ensemble
+        self.name = ensemble.name
+        self.digest = digest([ensemble.model_dump(mode="json"), *(member.digest for member in members)])
+
+    @property
+    def members(self) -> tuple[Predictor, ...]:
+        """The models that are averaged."""
+        return self._members
+
+    @property
+    def adapter(self) -> Adapter:
+        """Raise ``UserError``, because whatever uses an adapter directly needs a single network."""
+        names = ", ".join(member.name for member in self.members)
+        raise UserError(
+            f"{self.name} is an ensemble, but this needs a single network. Use one of its members (`.members` in "
+            f"Python): {names}."
+        )
+
+    def _combine(self, predictions: Sequence[Prediction]) -> Prediction:
+        weights = self.ensemble.weights
+        multi_label = self.members[0].config.multi_label
+        by_member = [
+            member.probabilities[None] if member.clip_probabilities is None else member.clip_probabilities
+            for member in predictions
+        ]
+        thresholds = [member.thresholds for member in predictions if member.thresholds]
+        return replace(
+            predictions[0],
+            probabilities=average_members(
+                by_member, weights, self.ensemble.average, self.ensemble.per_view, multi_label
+            ),
+            thresholds=tuple(np.average(thresholds, axis=0, weights=weights).tolist()) if thresholds else None,
+            unfamiliar=max(
+                (member.unfamiliar for member in predictions if member.unfamiliar is not None), default=None
+            ),
+            clip_probabilities=None,
+        )

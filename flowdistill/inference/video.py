@@ -3,7 +3,9 @@
 Streams are cut into windows in constant memory.
 """
 
+import copy
 import io
+import itertools
 import logging
 import math
 import os
@@ -15,7 +17,7 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
-from contextlib import AbstractContextManager, closing, contextmanager, nullcontext, suppress
+from contextlib import AbstractContextManager, ExitStack, closing, contextmanager, nullcontext, suppress
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from pathlib import Path
@@ -105,7 +107,7 @@ class _Connection:
         return min(self._starts.copy())
 
 
-@dataclass(frozen=True)
+@dataclass(frozen=True, eq=False)
 class Stream:
     """The frames of a source in a model's frame format.
 
@@ -141,6 +143,12 @@ class Stream:
         crops = reader.planes(fps, boxes=boxes_of(regions), **scaling)
         return cls(crops, fps, frame_format, reader, [region.name if region else "" for region in regions])
 
+    def fork(self, frame_format: FrameFormat, regions: Sequence[Region | None]) -> "Stream":
+        """Convert the same decoded frames to a second format. Neither stream may be read far ahead of the other."""
+        reader = copy.copy(self.reader)
+        self.reader.frames, reader.frames = itertools.tee(self.reader.frames)
+        return replace(Stream.of(reader, frame_format, regions), is_live=self.is_live)
+
     def missing(self, region: int) -> list[tuple[float, float]]:
         """Return the recent spans of missing time in the region with this index."""
         return self.reader.missing[region][-1000:]
@@ -151,9 +159,9 @@ class Stream:
 
 
 class Window(NamedTuple):
-    """Consecutive frames of each region of a stream, which end ``second`` seconds after its start."""
+    """Consecutive frames of each region of each stream, which end ``second`` seconds after the start."""
 
-    videos: list[JpegVideo]
+    videos: dict[Stream, list[JpegVideo]]
     second: float
 
 
@@ -206,13 +214,13 @@ def as_file(video: Any) -> Iterator[Path]:
         raise UserError("the video is open in text mode; open it with 'rb'.")
     source = video if hasattr(video, "read") else io.BytesIO(video)
     with tempfile.TemporaryDirectory(prefix="video-", ignore_cleanup_errors=True) as folder:
-        copy = Path(folder, "video")
-        with copy.open("wb") as file:
+        path = Path(folder, "video")
+        with path.open("wb") as file:
             shutil.copyfileobj(source, file)
         try:
-            yield copy
+            yield path
         except UserError as error:
-            raise UserError(str(error).replace(str(copy), "the video")) from None
+            raise UserError(str(error).replace(str(path), "the video")) from None
 
 
 @contextmanager
@@ -396,32 +404,48 @@ def watch(
         backoff = min(2 * backoff, _MAX_BACKOFF_SECONDS)
 
 
-def sliding_windows(stream: Stream, length: int, step: int) -> Iterator[Window]:
+def sliding_windows(streams: Sequence[Stream], length: int, step: int) -> Iterator[Window]:
     """Yield sliding windows of ``length`` frames with a stride of ``step``.
 
     A stream that is shorter than ``length`` yields a single, shorter window. If the caller cannot keep up with a live
     stream, windows are skipped so that the latency stays bounded.
 
     Args:
-        stream: The open source.
-        length: Frames per window.
-        step: Frames between two windows.
+        streams: The open source in one or more frame formats, starting with the lowest frame rate.
+        length: Frames of the first stream per window.
+        step: Frames of the first stream between two windows.
     """
-    windows = _all_windows(stream, length, step)
-    return newest(windows) if stream.is_live else windows
+    windows = _all_windows(streams, length, step)
+    return newest(windows) if streams[0].is_live else windows
 
 
-def _all_windows(stream: Stream, length: int, step: int) -> Generator[Window, None, None]:
+def _jpegs_per_tick(stream: Stream, ticks_per_second: float) -> Iterator[list[list[bytes]]]:
+    """Encode a stream, and group its frames by the ticks of a slower clock. A frame has one JPEG per region."""
     quality = stream.frame_format.jpeg_quality
-    jpegs = ([simplejpeg.encode_jpeg_yuv_planes(*planes, quality) for planes in crops] for crops in stream.crops)
+    ratio = stream.fps / ticks_per_second
+    for tick in itertools.count():
+        frames = list(itertools.islice(stream.crops, math.ceil((tick + 1) * ratio) - math.ceil(tick * ratio)))
+        if not frames:
+            return
+        yield [[simplejpeg.encode_jpeg_yuv_planes(*planes, quality) for planes in crops] for crops in frames]
 
-    with closing(stream.crops):
-        for index, frames in enumerate(slide(jpegs, length, step)):
-            if index > 0 and len(frames) < length:
+
+def _all_windows(streams: Sequence[Stream], length: int, step: int) -> Generator[Window, None, None]:
+    fps = streams[0].fps
+    all_ticks = zip(*(_jpegs_per_tick(stream, fps) for stream in streams), strict=False)
+
+    with ExitStack() as stack:
+        for stream in streams:
+            stack.callback(stream.crops.close)
+        for index, ticks in enumerate(slide(all_ticks, length, step)):
+            if index > 0 and len(ticks) < length:
                 return
-            regions = zip(*frames, strict=True)
-            videos = [JpegVideo.from_jpegs(region, stream.fps, stream.frame_format.fps) for region in regions]
-            yield Window(videos, (index * step + len(frames)) / stream.fps)
+            videos = {}
+            for position, stream in enumerate(streams):
+                frames = [frame for tick in ticks for frame in tick[position]]
+                regions = zip(*frames, strict=True)
+                videos[stream] = [JpegVideo.from_jpegs(jpegs, stream.fps, stream.frame_format.fps) for jpegs in regions]
+            yield Window(videos, (index * step + len(ticks)) / fps)
 
 
 def newest(windows: Generator[T, None, None], backlog: int = 1) -> Iterator[T]:

@@ -127,6 +127,10 @@ class Layout:
         """Return the file with the preset that ``preset: auto`` has chosen for each target ``distill_NAME``."""
         return self.root / "presets.json"
 
+    def protocols(self) -> Path:
+        """Return the file with the main evaluation protocol of each experiment, which inference follows."""
+        return self.root / "protocols.json"
+
     def speeds(self) -> Path:
         """Return the file with the rates that ``flowdistill doctor`` has measured."""
         return self.root / "speeds.json"

@@ -9,12 +9,13 @@ from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Literal, Self
 
-from pydantic import field_serializer
+from pydantic import Field, PositiveFloat, field_serializer
 
 from pipeline_lib.config.base import Section
 from pipeline_lib.config.data import FrameFormat, Motion
 from pipeline_lib.config.detection import Detection, JointDetection
 from pipeline_lib.config.errors import parsed
+from pipeline_lib.config.experiments import Averaged, EvalConfig
 from pipeline_lib.config.job_specs import TrainingSpec
 from pipeline_lib.config.model_registry import NETWORKS
 from pipeline_lib.config.models import ModelConfig
@@ -37,6 +38,18 @@ _HEADS: dict[str, tuple[ObjectiveSettings, set[str]]] = {
 }
 
 
+class EnsembleConfig(Section):
+    """How the predictions of an ensemble's members are combined."""
+
+    name: str
+    weights: tuple[PositiveFloat, ...] = Field(min_length=1)
+    average: Averaged = "scores"
+    per_view: bool = False
+    """Whether the members have the same views, which are combined one by one. This matters only for ``logits``."""
+    evaluations: dict[str, dict[str, Any]] = {}
+    """The ensemble's ``num_videos`` and ``metrics`` by protocol, for its model card."""
+
+
 class InferenceConfig(Section):
     """The architecture, classes and preprocessing of a saved model."""
 
@@ -57,6 +70,8 @@ class InferenceConfig(Section):
     """Class names in logit order. None if the publisher of an imported checkpoint does not provide them."""
     sampling: SamplingConfig | None = None
     """How clips are sampled and resized. None if the publisher of an imported checkpoint does not document it."""
+    protocol: EvalConfig | None = Field(default=None, exclude_if=lambda protocol: protocol is None)
+    """The clips and crops that a classifier is evaluated with. If None, inference takes ten center crops."""
     frame_format: FrameFormat | None = None
     fps: float | None = None
     """Frame rate of the training frames, to which videos are resampled: the frame format's, or else the median of the
@@ -118,6 +133,7 @@ class InferenceConfig(Section):
             num_classes=len(classes),
             classes=classes,
             sampling=spec.recipe.sampling,
+            protocol=spec.protocol if objective.predicts_logits else None,
             frame_format=frame_format,
             fps=fps,
             fps_range=fps_range,

@@ -94,12 +94,14 @@ class TrainingSpec(Section):
     init_from: str
     flow_init_from: str | None = None
     hardware: Hardware
+    protocol: EvalConfig | None = None
+    """The experiment's first protocol. It is saved with the weights for inference, and does not affect them."""
 
     @property
     def identity(self) -> dict[str, Any]:
         """The settings that determine the weights. Changing any other neither repeats nor restarts the training."""
         # Hardware changes only the rounding, and the motion settings count through the content of the shards.
-        values = non_default(self, {"stage", "hardware", "motion_kind", "teacher"})
+        values = non_default(self, {"stage", "hardware", "motion_kind", "teacher", "protocol"})
         ignored = {"source", "log_every"}
         # Checkpoints matter only where the best of them becomes the result.
         if self.recipe.final_weights == "last":

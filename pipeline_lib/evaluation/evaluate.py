@@ -165,7 +165,7 @@ class Evaluator:
         """
         done = part.done.intersection(index.ids)
         training = self.spec.training
-        clips = self.task.clips(index, self.spec.protocol, training.recipe.sampling, self.modalities)
+        clips = self.task.clips(index, self.spec.protocol, self.trained.sampling, self.modalities)
         forward = self.trained.computed(forward)
         device = self.trained.device
 

@@ -25,6 +25,11 @@ def save_weights(path: Path, tensors: Mapping[str, torch.Tensor], metadata: Mapp
         metadata: name → plain data, stored as JSON text each (safetensors keeps text only). A record under
             ``provenance`` gets the digest of the tensors and ``config``. ``format_version`` is added.
     """
+    write_bytes(path, serialize_weights(tensors, metadata))
+
+
+def serialize_weights(tensors: Mapping[str, torch.Tensor], metadata: Mapping[str, Any]) -> bytes:
+    """Return the contents of the file that ``save_weights`` writes."""
     cpu_tensors = {name: tensors[name].detach().cpu().contiguous() for name in sorted(tensors)}
     content = safetensors.torch.save(cpu_tensors)
     # The library writes metadata in an order that differs between processes, so the header is written here.
@@ -34,9 +39,10 @@ def save_weights(path: Path, tensors: Mapping[str, torch.Tensor], metadata: Mapp
 
     entries = {**metadata, "format_version": FORMAT_VERSION}
     if "provenance" in entries:
-        # Downstream jobs rerun when this digest changes, so it must not cover the training spec.
+        # Downstream jobs rerun when this digest changes, so it must not cover the training spec or the protocol.
+        config = entries.get("config") and {key: value for key, value in entries["config"].items() if key != "protocol"}
         digest = ContentDigest()
-        digest.add("header", canonical_json([header, entries.get("config")]).encode())
+        digest.add("header", canonical_json([header, config]).encode())
         digest.add("tensors", data)
         entries["provenance"] = with_checksum(entries["provenance"] | {"content": digest.hexdigest()})
 
@@ -47,7 +53,7 @@ def save_weights(path: Path, tensors: Mapping[str, torch.Tensor], metadata: Mapp
 
     text = json.dumps(header, sort_keys=True, separators=(",", ":")).encode()
     text += b" " * (-len(text) % 8)
-    write_bytes(path, b"".join((len(text).to_bytes(8, "little"), text, data)))
+    return b"".join((len(text).to_bytes(8, "little"), text, data))
 
 
 def load_weights(path: Path) -> tuple[dict[str, torch.Tensor], dict[str, Any]]:

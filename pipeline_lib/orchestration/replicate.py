@@ -375,6 +375,7 @@ class Replicate:
             init_from=self.first_weights,
             flow_init_from=experiment.flow_init_from and self._weights_name(experiment.flow_init_from),
             hardware=self.configuration.hardware,
+            protocol=self.configuration.protocols[experiment.protocols[0]] if experiment.protocols else None,
         )
 
     def evaluation(self, protocol: str) -> EvaluationSpec:

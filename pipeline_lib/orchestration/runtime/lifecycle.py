@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from pipeline_lib.artifacts.code_choices import forget_kept_code
+from pipeline_lib.artifacts.evaluations import remember_protocols
 from pipeline_lib.artifacts.job_status import mark_stopped
 from pipeline_lib.artifacts.progress import log_to_stderr
 from pipeline_lib.orchestration.checks.preflight import Preflight
@@ -184,6 +185,7 @@ class Invocation:
         if self.flags.action == "touch":
             return
         self._clean_up()
+        self._remember_protocols()
         outdated = self.reruns.outdated()
         self._preflight.warn_about_data()
         if outdated:
@@ -243,9 +245,12 @@ class Invocation:
         match self.flags.action:
             case "run" if self.flags.is_dry_run:
                 self._outcome = self._dry_run_summary()
+            case "run" if reruns.planned_jobs():
+                # `finish` formats the results.
+                self._outcome = ""
             case "run":
-                # If a job runs, `finish` formats the results instead.
-                self._outcome = "" if reruns.planned_jobs() else self._results()
+                self._remember_protocols()
+                self._outcome = self._results()
             case "touch":
                 edits = find_code_edits(reruns, include_confirmed=True)
                 if not self.flags.is_dry_run:
@@ -292,6 +297,17 @@ class Invocation:
     def _publish_plan(self) -> None:
         planned = self.reruns.planned_jobs()
         publish_plan({name: planned[name] for name in self.reruns.in_order(planned)})
+
+    def _remember_protocols(self) -> None:
+        """Record the first protocol of each experiment whose evaluation was requested, unless the root is read-only."""
+        experiments = self.plan.configuration.experiments
+        protocols = {}
+        for artifact in self.reruns.closure(self.reruns.requested):
+            match artifact.split("/"):
+                case ["evaluations", name, _, protocol, _] if experiments[name].protocols[:1] == [protocol]:
+                    protocols[name] = protocol
+        if os.access(self.plan.layout.root, os.W_OK):
+            remember_protocols(self.plan.layout, protocols)
 
     def _results(self) -> str:
         """Format the results of the requested targets that are up to date."""

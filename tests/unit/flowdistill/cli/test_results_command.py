@@ -55,15 +55,6 @@ def test_compare_prints_the_paired_difference(tree: Layout, capsys: pytest.Captu
     assert "absent.h5" in capsys.readouterr().err
 
 
-def test_an_ensemble_cannot_be_loaded_and_its_members_are_named(
-    tree: Layout, capsys: pytest.CaptureFixture[str]
-) -> None:
-    assert main(["predict", "x.mp4", "--experiment", "both", "--root", str(tree.root)]) == 2
-    paths = " --weights ".join(str(tree.weights(name, 1, 0)) for name in ("d3d", "baseline"))
-    told = capsys.readouterr().err
-    assert "ensemble" in told and f"predict VIDEO --weights {paths}`" in told
-
-
 @pytest.mark.slow
 def test_report_writes_its_file_and_prints_the_table(tree: Layout, capsys: pytest.CaptureFixture[str]) -> None:
     experiments = [

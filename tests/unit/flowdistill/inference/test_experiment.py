@@ -126,7 +126,7 @@ def test_each_window_of_a_stream_equals_a_prediction_on_its_frames(tmp_path: Pat
     assert [one.second for one in actual] == [8 / 25, 14 / 25, 20 / 25] and actual[0].num_frames == 8
     for one in actual:
         end = round(25 * one.second)
-        alone = experiment.predict(FRAMES[end - 8 : end], num_clips=1)
+        alone = experiment.predict(FRAMES[end - 8 : end])
         np.testing.assert_array_equal(one.probabilities, alone.probabilities)
     assert np.ptp([one.probabilities for one in actual], axis=0).max() > 0.01
     # A short stream is evaluated at its end.
@@ -227,11 +227,12 @@ def test_features_and_probabilities_are_averaged_over_the_clips() -> None:
         np.testing.assert_allclose(prediction.probabilities, expected.mean(axis=0), atol=0.005)
 
 
-def test_only_predict_takes_several_clips_by_default() -> None:
+def test_a_model_without_a_protocol_takes_ten_clips_except_for_gradcam() -> None:
     meter, frames = color_meter(), clock_frames(20)
     assert meter.predict(frames).num_clips == 10
-    assert len(meter.features(frames, layer="logits")) == len(meter.gradcam(frames).maps) == 1
-    assert next(meter.stream(frames, window=0.6)).num_clips == 1
+    assert len(meter.features(frames, layer="logits")) == 10
+    assert len(meter.gradcam(frames).maps) == 1
+    assert next(meter.stream(frames, window=0.6)).num_clips == 10
 
 
 @pytest.mark.parametrize(

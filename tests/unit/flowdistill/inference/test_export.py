@@ -184,12 +184,12 @@ def test_an_untrained_network_cannot_be_exported(tmp_path: Path, capsys: pytest.
     assert f"{tmp_path}: d3d/1-0" in capsys.readouterr().err
 
 
-def test_the_error_for_an_ensemble_lists_the_weights_of_each_member(tmp_path: Path) -> None:
+def test_the_error_for_an_ensemble_lists_its_members(tmp_path: Path) -> None:
     layout = Layout(tmp_path)
     write_checked_json(layout.metrics("both", 1, 0, "one"), {"metrics": {}, "members": ["rgb/1-0", "flow/1-0"]})
     with pytest.raises(UserError) as caught:
         find_weights(layout, "both", 1, 0)
-    assert f"--weights {layout.weights('rgb', 1, 0)} --weights {layout.weights('flow', 1, 0)}`" in str(caught.value)
+    assert "rgb/1-0, flow/1-0" in str(caught.value)
 
 
 def test_a_weights_only_export_contains_the_weights_and_the_model_card(tmp_path: Path) -> None:

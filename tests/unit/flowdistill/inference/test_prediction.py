@@ -8,6 +8,7 @@ import shutil
 import subprocess
 import sys
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 from typing import cast
@@ -17,6 +18,7 @@ import numpy as np
 import pytest
 import simplejpeg
 import torch
+from known_models import color_meter
 from scipy.special import softmax
 from small_tree import (
     CLASSES,
@@ -32,7 +34,9 @@ from small_tree import (
 from flowdistill import Predictor
 from flowdistill.__main__ import main
 from flowdistill.inference.adapters import ClipAdapter
-from flowdistill.inference.prediction import Prediction, average_predictions
+from flowdistill.inference.averaging import average_members
+from flowdistill.inference.load import average_models
+from flowdistill.inference.prediction import Prediction
 from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.config.data import FrameFormat, Motion
 from pipeline_lib.config.experiments import EvalConfig
@@ -62,7 +66,7 @@ def predict(video: Path, weights: list[Path], protocol: EvalConfig, formats: lis
                 ClipAdapter(replace(trained, config=trained.config.model_copy(update={"frame_format": frame_format})))
             )
         )
-    return average_predictions([one.predict(video, num_clips=protocol.num_clips) for one in networks])
+    return average_models(networks).predict(video, num_clips=protocol.num_clips)
 
 
 def flow_training(name: str = "teacher"):
@@ -76,16 +80,17 @@ def clip(media: Path) -> Path:
 
 def test_predictions_are_averaged_like_an_ensemble() -> None:
     sure, unsure = np.array([0.6, 0.399, 0.001]), np.array([0.2, 0.3, 0.5])
-    ours = [Prediction(("a", "b", "c"), one, 1, 8) for one in (sure, unsure)]
-    np.testing.assert_allclose(average_predictions(ours).probabilities, (sure + unsure) / 2)
-    product = np.sqrt(sure * unsure)
-    np.testing.assert_allclose(average_predictions(ours, "logits").probabilities, product / product.sum())
+    average = partial(average_members, [sure[None], unsure[None]], (0.75, 0.25), per_view=False, multi_label=False)
+    np.testing.assert_allclose(average("scores"), 0.75 * sure + 0.25 * unsure)
+    product = sure**0.75 * unsure**0.25
+    np.testing.assert_allclose(average("logits"), product / product.sum())
 
 
 def test_averaging_logits_keeps_the_classes_of_multi_label_models_independent() -> None:
-    members = [Prediction(("a", "b", "c"), np.array(scores), 1, 8) for scores in ([0.9, 0.8, 0], [0.5, 0.8, 1])]
-    np.testing.assert_allclose(average_predictions(members, "logits", multi_label=True).probabilities, [0.75, 0.8, 0.5])
-    np.testing.assert_allclose(average_predictions(members, multi_label=True).probabilities, [0.7, 0.8, 0.5])
+    members = [np.array([[0.9, 0.8, 0]]), np.array([[0.5, 0.8, 1]])]
+    average = partial(average_members, members, (0.5, 0.5), per_view=False, multi_label=True)
+    np.testing.assert_allclose(average("logits"), [0.75, 0.8, 0.5])
+    np.testing.assert_allclose(average("scores"), [0.7, 0.8, 0.5])
 
 
 @pytest.mark.media
@@ -338,7 +343,7 @@ def test_invalid_arguments_are_refused(videos: Path, tmp_path: Path, capsys: pyt
         assert main(["predict", str(videos), *arguments]) == 2, arguments
         assert message in capsys.readouterr().err
     assert main(["predict", "-", str(videos), "--experiment", "a"]) == 2
-    assert "exactly one model" in capsys.readouterr().err
+    assert "other videos" in capsys.readouterr().err
 
 
 @pytest.mark.slow
@@ -390,5 +395,5 @@ def test_the_labels_are_the_top_class_or_all_classes_that_reach_their_threshold(
 )
 def test_a_video_is_unfamiliar_to_an_ensemble_if_it_is_to_any_member(flags: list, expected: bool | None) -> None:
     members = [Prediction(("a",), np.ones(1), 1, length, unfamiliar=flag) for length, flag in enumerate(flags, 8)]
-    average = average_predictions(members)
-    assert (average.unfamiliar, average.num_frames) == (expected, 10)
+    average = average_models([color_meter()] * 3)._combine(members)
+    assert (average.unfamiliar, average.num_frames) == (expected, 8)

@@ -72,9 +72,9 @@ def camera(filters: str = "null") -> Iterator[Stream]:
 @pytest.mark.slow
 def test_the_time_of_a_window_survives_dropped_frames() -> None:
     with camera(r"select=not(between(n\,30\,49))") as stream:
-        windows = list(sliding_windows(replace(stream, is_live=False), round(stream.fps / 2), round(stream.fps)))
+        windows = list(sliding_windows([replace(stream, is_live=False)], round(stream.fps / 2), round(stream.fps)))
     assert [window.second for window in windows] == pytest.approx([0.5, 1.5, 2.5, 3.5], abs=0.1)
-    levels = [window.videos[0][-1].mean() for window in windows]
+    levels = [video[-1].mean() for window in windows for (video,) in window.videos.values()]
     # The second window ends in the gap, which is filled with a neighboring frame.
     np.testing.assert_allclose(np.delete(levels, 1), [60, 140, 180], atol=6)
     np.testing.assert_allclose(stream.reader.missing, [[(1.2, 2)]], atol=0.05)
@@ -84,7 +84,7 @@ def test_the_time_of_a_window_survives_dropped_frames() -> None:
 def test_a_slow_consumer_gets_the_newest_window_of_a_live_stream() -> None:
     seconds = []
     with camera() as stream:
-        for window in sliding_windows(stream, length=5, step=1):
+        for window in sliding_windows([stream], length=5, step=1):
             seconds.append(window.second)
             time.sleep(0.5)
     assert len(seconds) < 30 and seconds == sorted(set(seconds))
@@ -264,7 +264,7 @@ def test_a_url_with_a_size_but_no_duration_is_not_live(tmp_path: Path) -> None:
 def test_a_network_stream_is_live_and_keeps_its_rate_size_and_gaps(encoded: bytes, clock: Clock) -> None:
     with serving(encoded) as address, open_stream(address, 0, lambda _: FORMAT) as stream:
         assert (stream.is_live, stream.fps, stream.reader.size) == (True, FPS, (48, 32))
-        assert list(sliding_windows(stream, 6, 4))[-1].second == 3
+        assert list(sliding_windows([stream], 6, 4))[-1].second == 3
     np.testing.assert_allclose(stream.missing(0), [(1.2, 2.6)])
     # All frames arrived at once, so the last one had the shortest delay.
     assert stream.time_of_day(2.9).timestamp() == pytest.approx(clock.EPOCH, abs=0.01)

@@ -13,6 +13,7 @@ from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.artifacts.provenance import FORMAT_VERSION
 from pipeline_lib.config.data import Motion
 from pipeline_lib.config.detection import JointDetection
+from pipeline_lib.config.experiments import EvalConfig
 from pipeline_lib.config.inference import InferenceConfig
 from pipeline_lib.config.objectives import FlowRegression
 from pipeline_lib.config.root import Hardware
@@ -32,14 +33,20 @@ def config_of(**changes: Any) -> dict[str, Any]:
 
 def test_config_keys_change_only_with_the_format_version() -> None:
     flow = config_of(objective=FlowRegression(ce_weight=0.0), motion_kind=Motion(method="farneback"))
-    sections = (flow, flow["sampling"], flow["frame_format"], flow["motion"], flow["head"]["options"])
+    sections = (
+        config_of(protocol=EvalConfig()),
+        flow["sampling"],
+        flow["frame_format"],
+        flow["motion"],
+        flow["head"]["options"],
+    )
     keys = [
         " ".join(sorted(section)) for section in (*sections, config_of(objective=JointDetection())["head"]["options"])
     ]
-    assert FORMAT_VERSION == 4
+    assert FORMAT_VERSION == 5
     assert keys == [
         "classes fps fps_range frame_format has_classifier head modality model motion multi_label num_classes "
-        "precision sampling task two_dimensional",
+        "precision protocol sampling task two_dimensional",
         "crop fps frame_offset num_frames pad_mode resize short_side spacing stride",
         "fps jpeg_quality motion_crop normalize_contrast short_side",
         "bound compress frame_offset jpeg_quality method parameters subtract_median",

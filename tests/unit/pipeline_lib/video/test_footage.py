@@ -358,8 +358,10 @@ def test_files_pipes_and_the_flow_command_read_the_same_frames(predictor: Predic
     with subprocess.Popen(["cat", str(path)], stdout=subprocess.PIPE) as pipe, open(path, "rb") as file:
         for source in (pipe.stdout, file, path):
             with open_stream(source, 0, predictor.config.frame_format_for) as stream:
-                (window,) = sliding_windows(stream, length=20, step=1)
-                assert window.videos[0].read_frames(range(20)) == video.read_frames(range(20)) and stream.fps == 25
+                (window,) = sliding_windows([stream], length=20, step=1)
+                assert (
+                    window.videos[stream][0].read_frames(range(20)) == video.read_frames(range(20)) and stream.fps == 25
+                )
 
 
 @SLOW

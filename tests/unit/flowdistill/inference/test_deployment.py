@@ -1,0 +1,186 @@
+"""Check that a deployed model or ensemble reproduces its evaluation with default options."""
+
+import json
+import shutil
+from dataclasses import dataclass
+from pathlib import Path
+from unittest.mock import patch
+
+import numpy as np
+import pytest
+import torch
+from known_models import color_meter
+from scipy.special import expit, softmax
+from small_tree import CLASSES, NUM_SHARDS, frames_of, make_tree, training_spec, with_tiny_model, write_video
+
+from flowdistill import UserError, load_model
+from flowdistill.__main__ import main
+from flowdistill.inference import predictor as predictor_module
+from flowdistill.inference.load import average_models
+from pipeline_lib.artifacts.checksums import write_checked_json
+from pipeline_lib.artifacts.evaluations import remember_protocols
+from pipeline_lib.artifacts.layout import Layout, shard_names
+from pipeline_lib.config.data import FrameFormat
+from pipeline_lib.config.experiments import EvalConfig
+from pipeline_lib.config.inference import InferenceConfig
+from pipeline_lib.config.job_specs import EnsembleSpec, EvaluationSpec, FramesSpec, TrainingSpec
+from pipeline_lib.config.objectives import Classification
+from pipeline_lib.evaluation.ensemble import evaluate_ensemble
+from pipeline_lib.evaluation.evaluate import evaluate
+from pipeline_lib.models.build import build_network
+from pipeline_lib.models.io import save_weights
+from pipeline_lib.tasks.classification.scores import ScoreFile
+from pipeline_lib.video.content import write_shard_list
+from pipeline_lib.video.extract_frames import extract_frames
+
+FORMATS = {"native": FrameFormat(short_side=40), "slow": FrameFormat(short_side=48, fps=10, normalize_contrast=True)}
+PROTOCOLS = {
+    "six": EvalConfig(num_clips=2, num_crops=3),
+    "whole": EvalConfig(num_clips="all_frames", min_frames=12, pad_mode="pad", crop=36, reverse=True),
+}
+# The frames, height, width and frame rate of each video. The last two are evaluated.
+VIDEOS = [(9, 40, 40, 25), (9, 40, 40, 25), (31, 54, 96, 25), (10, 80, 44, 8)]
+
+
+@dataclass
+class Lab:
+    """An output root with frames from video files, in which networks with random weights are evaluated."""
+
+    layout: Layout
+    videos: list[Path]
+    task: str = "classification"
+
+    def train(self, name: str, frame_format: str = "native", seed: int = 0) -> TrainingSpec:
+        spec = with_tiny_model(training_spec(name, objective=Classification(multi_label=self.task == "multi_label")))
+        spec = spec.model_copy(update={"frame_format": frame_format, "protocol": PROTOCOLS["six"]})
+        torch.manual_seed(sum(name.encode()) + seed)
+        network = build_network(spec.model, len(CLASSES), "rgb")
+        # Make the probabilities differ clearly between views.
+        *_, classifier, _ = network.parameters()
+        torch.nn.init.normal_(classifier)
+        with torch.no_grad():
+            classifier /= network.eval()(torch.rand(2, 3, 8, 32, 32) * 2 - 1).std()
+
+        config = InferenceConfig.from_training(spec, CLASSES, FORMATS[frame_format].model_dump())
+        metadata = {"config": config.model_dump(mode="json"), "specification": spec.model_dump(mode="json")}
+        save_weights(self.layout.weights(name, 1, 0), network.state_dict(), metadata | {"provenance": {}})
+        self.evaluate(spec, "six")
+        return spec
+
+    def evaluate(self, training: TrainingSpec, protocol: str) -> None:
+        spec = EvaluationSpec(task=self.task, training=training, protocol_name=protocol, protocol=PROTOCOLS[protocol])
+        evaluate(spec, self.layout.root, self.layout.evaluation(*spec.path_parts), num_workers=0)
+
+    def train_ensemble(self, second_format: str = "native", average: str = "scores") -> dict:
+        self.train("a")
+        self.train("b", second_format)
+        names = {"experiment": "both", "split": 1, "seed": 0, "members": ["a/1-0", "b/1-0"], "protocol_name": "six"}
+        spec = EnsembleSpec(**names, task=self.task, average=average, protocol=PROTOCOLS["six"])
+        return evaluate_ensemble(spec, self.layout.root, self.layout.evaluation("both", 1, 0, "six"))
+
+    def evaluated(self, name: str, protocol: str = "six") -> np.ndarray:
+        scores = ScoreFile(self.layout.scores(name, 1, 0, protocol))
+        logits = np.stack([clips.logits for clips in scores.clips(scores.ids)])
+        return (expit(logits) if self.task == "multi_label" else softmax(logits, axis=-1)).mean(axis=1)
+
+    def predicted(self, name: str | Path) -> np.ndarray:
+        model = load_model(name, self.layout.root)
+        return np.stack([model.predict(video).probabilities for video in self.videos])
+
+
+@pytest.fixture(scope="module")
+def extracted(tmp_path_factory: pytest.TempPathFactory) -> Lab:
+    folder = tmp_path_factory.mktemp("deployment")
+    layout = make_tree(folder / "output", len(VIDEOS))
+    entries = []
+    for number, (*shape, fps) in enumerate(VIDEOS):
+        path = folder / f"v{number:02d}.mkv"
+        write_video(frames_of(number, *shape), fps, path)
+        entries.append({"id": path.stem, "path": str(path), "fps": fps, "num_frames": shape[0]})
+
+    for number, shard in enumerate(shard_names(NUM_SHARDS)):
+        write_shard_list(layout.shard_list("tiny", shard), "tiny", shard, entries[number::NUM_SHARDS])
+        for name, frames in FORMATS.items():
+            spec = FramesSpec(dataset="tiny", frame_format=name, frames=frames, on_decode_error="reject")
+            extract_frames(spec, layout.shard_list("tiny", shard), layout.frames("tiny", name, shard), 1)
+    return Lab(layout, sorted(folder.glob("*.mkv"))[2:])
+
+
+@pytest.fixture
+def lab(extracted: Lab, tmp_path: Path) -> Lab:
+    return Lab(Layout(shutil.copytree(extracted.layout.root, tmp_path / "output")), extracted.videos)
+
+
+def assert_close(actual: object, expected: object, atol: float = 1e-5) -> None:
+    np.testing.assert_allclose(actual, expected, atol=atol, rtol=0)
+
+
+def test_a_model_follows_its_main_protocol_wherever_it_is_taken(lab: Lab, tmp_path: Path) -> None:
+    lab.evaluate(lab.train("a"), "whole")
+    assert np.abs(lab.evaluated("a") - lab.evaluated("a", "whole")).max() > 0.01
+    assert_close(lab.predicted(shutil.copy(lab.layout.weights("a", 1, 0), tmp_path)), lab.evaluated("a"))
+
+    digests = set()
+    for protocol in ("whole", "six"):
+        remember_protocols(lab.layout, {"a": protocol})
+        lab.layout = Layout(lab.layout.root.rename(tmp_path / protocol))
+        model = load_model("a", lab.layout.root)
+        model.export(tmp_path / "export", onnx=False, pytorch=False)
+        digests.add(model.digest)
+
+        for name in ("a", tmp_path / "export"):
+            assert_close(lab.predicted(name), lab.evaluated("a", protocol))
+        logits = model.model(model.preprocess(lab.videos[0]))
+        assert_close(logits.softmax(dim=1).mean(dim=0), lab.evaluated("a", protocol)[0])
+        assert_close(model.features(lab.videos[0], layer="logits"), logits)
+        assert next(model.stream(lab.videos[0])).num_clips == len(logits)
+        assert model.predict(lab.videos[0], num_clips=3).num_clips == 3 * PROTOCOLS[protocol].num_crops
+    # An interrupted `predict` must not resume with the results of the other protocol.
+    assert len(digests) == 2
+
+
+@pytest.mark.parametrize(
+    ("task", "second_format", "average"),
+    [("classification", "native", "logits"), ("classification", "slow", "logits"), ("multi_label", "slow", "scores")],
+)
+def test_an_ensemble_reproduces_its_evaluation(lab: Lab, task: str, second_format: str, average: str, capsys) -> None:
+    lab.task = task
+    lab.train_ensemble(second_format, average)
+    with patch.object(predictor_module, "decode_file", wraps=predictor_module.decode_file) as decode:
+        assert_close(lab.predicted("both"), lab.evaluated("both"))
+    assert decode.call_count == len(lab.videos) * len({"native", second_format})
+
+    assert main(["predict", "both", str(lab.videos[0]), "--root", str(lab.layout.root), "--json"]) == 0
+    printed = {entry["label"] for entry in json.loads(capsys.readouterr().out)["classes"]}
+    threshold = 0.5 if task == "multi_label" else 0
+    assert printed == set(np.array(CLASSES)[lab.evaluated("both")[0] >= threshold])
+
+
+def test_an_ensemble_weights_its_members_and_notices_when_one_changes(lab: Lab, caplog) -> None:
+    metrics = lab.train_ensemble()
+    for weight in (0.25, 0):
+        write_checked_json(lab.layout.metrics("both", 1, 0, "six"), metrics | {"weights": [weight, 1 - weight]})
+        assert_close(lab.predicted("both"), weight * lab.evaluated("a") + (1 - weight) * lab.evaluated("b"))
+    assert "b/1-0" not in caplog.text
+
+    lab.train("b", seed=1)
+    assert [member.name for member in load_model("both", lab.layout.root).members] == ["b"]
+    assert "b/1-0" in caplog.text
+
+
+def test_an_ensemble_streams_and_embeds_with_the_frame_format_of_each_member() -> None:
+    members = [color_meter(frame_format=frame_format) for frame_format in FORMATS.values()]
+    ensemble = average_models(members)
+    frames = frames_of(0, 75, 48, 64) // 2
+
+    first, second, both = (list(model.stream(iter(frames), window=1, fps=25)) for model in (*members, ensemble))
+    assert [prediction.second for prediction in both] == [1, 2, 3]
+    for a, b, mean in zip(first, second, both, strict=True):
+        assert_close(mean.probabilities, (a.probabilities + b.probabilities) / 2)
+
+    assert_close(ensemble.features(frames, fps=25), torch.cat([member.features(frames, fps=25) for member in members]))
+    for needs_one_network in (lambda: ensemble.model, lambda: ensemble.gradcam(frames)):
+        with pytest.raises(UserError, match="meter, meter"):
+            needs_one_network()
+    with pytest.raises(UserError, match="classes"):
+        average_models([members[0], color_meter(classes=("green", "red", "blue"))])
