@@ -8,7 +8,7 @@ experiments:
     description: Flow teacher, random resized crops
     stage: train_teacher
     dataset: jhmdb_tuning
-    frame_format: short64_contrast
+    frame_format: distill_small
     modality: flow
     motion: dis_pairs
     model: {name: motion_net_small}

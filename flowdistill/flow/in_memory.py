@@ -88,10 +88,10 @@ class JpegFlow:
         return [memoryview(self._jpegs[pair]) for pair in pairs]
 
     def _compute(self, pairs: list[int]) -> None:
-        positions = self._pairs.frames[pairs[0] : pairs[-1] + abs(self.motion.frame_offset) + 1].tolist()
+        positions = self._pairs.frames[pairs[0] : pairs[-1] + abs(self._pairs.offset) + 1].tolist()
         frames = np.stack([decode_frame(self.video.jpeg(position), self.method.color) for position in positions])
         try:
-            (images,) = motion_images([self.method], frames, self.motion.frame_offset, self._pairs.scales[pairs])
+            (images,) = motion_images([self.method], frames, self._pairs.offset, self._pairs.scales[pairs])
         except ValueError as error:
             raise UserError(f"cannot compute flow: {error}.") from error
         for pair, image in zip(pairs, images, strict=True):
@@ -121,6 +121,7 @@ def memory_index(video: JpegVideo, flow: JpegFlow | None = None) -> ClipIndex:
         motion_paths=(flow_key,),
         motion_bound=stored.bound if stored else 0.0,
         motion_stored=(len(stored.channels), stored.zero, stored.scale) if stored else FLOW_STORED,
+        motion_compress=stored.compress if stored else None,
         digest="",
         in_memory={rgb_key: video, flow_key: flow} if flow else {rgb_key: video},
     )

@@ -21,6 +21,7 @@ import simplejpeg
 from pipeline_lib.config.data import FrameFormat
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.storage import local_copy
+from pipeline_lib.video import timing
 from pipeline_lib.video.content import printable
 from pipeline_lib.video.decode import (
     NEAREST,
@@ -134,8 +135,8 @@ class FrameEncoder:
 
 
 def stored_fps(fps: float, frame_format: FrameFormat) -> float:
-    """Return the rate of evenly spaced frames after resampling, which never adds frames."""
-    return min(fps, frame_format.fps or fps)
+    """Return the rate of evenly spaced frames in a frame format."""
+    return timing.stored_fps(fps, frame_format.fps, frame_format.decimate)
 
 
 def is_kept(position: int, fps: float, frame_format: FrameFormat) -> bool:
@@ -144,7 +145,7 @@ def is_kept(position: int, fps: float, frame_format: FrameFormat) -> bool:
     Args:
         position: The index of the frame in the source.
         fps: The frame rate of the source.
-        frame_format: Holds the highest output rate.
+        frame_format: Determines the output rate.
     """
     ratio = stored_fps(fps, frame_format) / fps
     return math.ceil((position + 1 - NEAREST) * ratio) > math.ceil((position - NEAREST) * ratio)

@@ -57,7 +57,7 @@ from pipeline_lib.evaluation.evaluate import TrainedNetwork
 from pipeline_lib.loading.batches import input_clip
 from pipeline_lib.loading.eval_clips import ProtocolClips
 from pipeline_lib.loading.index import ClipIndex
-from pipeline_lib.loading.sampling import DEFAULT_FPS, StoredVideo, clip_span, stored_stride
+from pipeline_lib.loading.sampling import DEFAULT_FPS, StoredVideo, clip_span, clip_stride
 from pipeline_lib.motion.base import MotionMethod, create_method
 from pipeline_lib.tasks.base import Forward, pooled_features, video_outputs
 from pipeline_lib.tasks.classification.task import TASK
@@ -228,11 +228,12 @@ class ClipAdapter(Adapter):
         self.config = trained.config
         self.classes = trained.classes
         self.device = trained.device
-        self.default_fps = trained.config.frame_format.fps or trained.config.fps or trained.sampling.fps or DEFAULT_FPS
+        self.default_fps = trained.config.frame_format.fps or trained.sampling.fps or DEFAULT_FPS
 
     def frame_format(self, fps: float | None, name: str) -> FrameFormat:
         """Return the frame format for the video ``name``, and warn if its frame rate ``fps`` is too low."""
-        frame_format = self.trained.config.frame_format_for(fps)
+        frame_format = self.trained.config.frame_format
+        assert frame_format is not None
         sampling = self.trained.sampling
         clip_fps = (sampling.fps or frame_format.fps or 0) / sampling.stride
         if fps and fps < clip_fps / 2 and sampling.spacing == "stride":
@@ -252,7 +253,7 @@ class ClipAdapter(Adapter):
             )
         video = StoredVideo(0, 1, 1, 1, fps, format_fps=frame_format.fps)
         num_frames = self.protocol().num_frames or sampling.num_frames
-        return clip_span(num_frames, stored_stride(sampling.stride, sampling.fps, video))
+        return clip_span(num_frames, clip_stride(sampling, video), sampling.interpolate)
 
     def protocol(self, num_clips: Any = None, num_crops: Any = None) -> EvalConfig:
         """Return the protocol that the model was evaluated with, changed by any arguments that are not None."""

@@ -79,7 +79,7 @@ def _shared_format(tracks: Sequence[WindowedModel]) -> FrameFormat:
         )
     largest = max(formats, key=lambda frame_format: frame_format.short_side)
     # Keep the video's frame rate, because the stride between windows is measured in original frames.
-    return largest.model_copy(update={"fps": None})
+    return largest.model_copy(update={"fps": None, "decimate": False})
 
 
 def _converted(video: JpegVideo, source: FrameFormat, target: FrameFormat) -> JpegVideo:
@@ -179,7 +179,7 @@ def is_backbone(name: str) -> bool:
 def _clip_track(adapter: ClipAdapter, fps: float, span: float) -> WindowedModel:
     """Wrap a clip network so that it yields pooled features per window. Overlapping windows share frames and flow."""
     sampling = adapter.trained.sampling
-    frame_format = adapter.config.frame_format_for(fps)
+    frame_format = adapter.config.frame_format
     is_fixed = sampling.spacing != "segments"
     # A window of a fixed length has room for only one clip.
     protocol = adapter.protocol(num_clips=1 if is_fixed else None)

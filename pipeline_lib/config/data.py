@@ -263,11 +263,20 @@ class FrameFormat(Section):
     fps: PositiveFloat | None = None
     """Frame rate to resample to. Slower videos keep their frames, and their strides and flow are converted to this
     rate. If null, the native frame rate is kept."""
+    decimate: bool = Field(default=False, exclude_if=lambda decimate: not decimate)
+    """Keep every k-th frame, for the largest k that still reaches ``fps``, and convert strides and flow to ``fps``. By
+    default the frames nearest in time are kept, as in the papers, which makes constant motion uneven."""
     jpeg_quality: int = Field(default=75, ge=1, le=100)
     normalize_contrast: bool = False
     """Stretch the levels that a video uses to the full range, for thermal, infrared or very dark footage."""
     # Always null. The key is part of the digests of existing shards, and of the metadata of existing weights.
     motion_crop: SkipJsonSchema[None] = None
+
+    @model_validator(mode="after")
+    def _check_consistency(self) -> Self:
+        if self.decimate and self.fps is None:
+            raise ValueError("decimate: it requires `fps`. Set a frame rate, or `decimate: false`")
+        return self
 
 
 class Motion(Section):

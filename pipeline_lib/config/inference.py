@@ -5,7 +5,7 @@ remove one of its keys, increase ``pipeline_lib.artifacts.provenance.FORMAT_VERS
 stored next to it as provenance and is never validated, so training keys can change freely.
 """
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, Literal, Self
 
@@ -25,7 +25,18 @@ from pipeline_lib.config.registry import TASKS, eval_modalities
 from pipeline_lib.config.training import SamplingConfig
 from pipeline_lib.utils.errors import UserError
 
-_SAMPLING_KEYS = {"num_frames", "stride", "fps", "spacing", "frame_offset", "pad_mode", "crop", "resize", "short_side"}
+_SAMPLING_KEYS = {
+    "num_frames",
+    "stride",
+    "fps",
+    "spacing",
+    "frame_offset",
+    "interpolate",
+    "pad_mode",
+    "crop",
+    "resize",
+    "short_side",
+}
 _ROI_KEYS = {"endpoint", "temporal_pool", "pool_size", "aligned", "activation"}
 # Head name -> (settings that build such a head, the keys of these settings that define its architecture).
 _HEADS: dict[str, tuple[ObjectiveSettings, set[str]]] = {
@@ -73,11 +84,6 @@ class InferenceConfig(Section):
     protocol: EvalConfig | None = Field(default=None, exclude_if=lambda protocol: protocol is None)
     """The clips and crops that a classifier is evaluated with. If None, inference takes ten center crops."""
     frame_format: FrameFormat | None = None
-    fps: float | None = None
-    """Frame rate of the training frames, to which videos are resampled: the frame format's, or else the median of the
-    training videos. None if it is unknown, or for an imported model, whose ``sampling`` has the rate."""
-    fps_range: tuple[float, float] | None = None
-    """Rates of the central 80% of the training videos, if they kept their own. These rates are not resampled."""
     motion: Motion | None = None
     """How flow is computed. None unless flow is the model's input or target."""
     precision: Literal["float32", "bfloat16"] = "float32"
@@ -97,7 +103,6 @@ class InferenceConfig(Section):
         spec: TrainingSpec,
         classes: Sequence[str],
         frame_format: Mapping[str, Any] | None,
-        frame_rates: Iterable[float] = (),
     ) -> Self:
         """Extract the config of the model that a training produces.
 
@@ -105,16 +110,7 @@ class InferenceConfig(Section):
             spec: The training.
             classes: Class names, in the order of the logits.
             frame_format: The settings that the frames were stored with, if known.
-            frame_rates: The fps of the training videos. Their median is recorded if the frame format sets no rate.
         """
-        fps = (frame_format or {}).get("fps")
-        fps_range = None
-        rates = sorted(float(rate) for rate in frame_rates if rate > 0)
-        if fps is None and rates:
-            tail = len(rates) // 10
-            fps = rates[len(rates) // 2]
-            fps_range = (rates[tail], rates[-1 - tail])
-
         objective = spec.objective
         head = None
         if objective.aux_head is not None:
@@ -135,8 +131,6 @@ class InferenceConfig(Section):
             sampling=spec.recipe.sampling,
             protocol=spec.protocol if objective.predicts_logits else None,
             frame_format=frame_format,
-            fps=fps,
-            fps_range=fps_range,
             motion=spec.motion_kind if uses_flow else None,
             precision=spec.recipe.precision,
         )
@@ -150,8 +144,10 @@ class InferenceConfig(Section):
                 "checkpoint with `flowdistill weights import`."
             )
 
+        # Up to format version 4, the rates of the training videos were recorded too.
+        values = {key: value for key, value in metadata["config"].items() if key not in ("fps", "fps_range")}
         try:
-            config = parsed(cls, metadata["config"], "config")
+            config = parsed(cls, values, "config")
             if config.model.name in NETWORKS:
                 config._check_names()
         except UserError as error:
@@ -166,14 +162,6 @@ class InferenceConfig(Section):
                 "`--plugin FILE` or `load_model(..., plugins=[FILE])`, or upgrade flowdistill if it is a newer model."
             )
         return config
-
-    def frame_format_for(self, fps: float | None) -> FrameFormat:
-        """Return the frame format in which a video with this frame rate matches the training data."""
-        assert self.frame_format is not None
-        # The tolerance makes 29.97 and 30 the same rate.
-        if self.fps_range is None or (fps and 0.99 * self.fps_range[0] <= fps <= 1.01 * self.fps_range[1]):
-            return self.frame_format
-        return self.frame_format.model_copy(update={"fps": self.fps})
 
     def _check_names(self) -> None:
         for key, name, valid in (("task", self.task, TASKS), ("head", self.head and self.head.name, _HEADS)):

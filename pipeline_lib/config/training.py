@@ -179,6 +179,9 @@ class SamplingConfig(Section):
     frame_offset: PositiveInt | None = None
     """With ``segments``: pair each frame with the one this many frames later, as flow does. An RGB clip then has
     2 · ``num_frames`` frames, and the clips of an evaluation differ in their position within the segments."""
+    interpolate: bool = Field(default=False, exclude_if=lambda interpolate: not interpolate)
+    """Where ``stride`` or ``frame_offset`` falls between two stored RGB frames, blend them linearly instead of taking
+    the nearest. Motion then has the same speed at every frame rate."""
     pad_mode: PadMode = "loop"
     """Padding for videos shorter than the clip: ``loop`` repeats the video, ``clamp`` repeats the last frame, and
     ``pad`` fills the model's input with zeros (mid-gray, or no motion)."""

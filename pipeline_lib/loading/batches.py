@@ -23,16 +23,40 @@ def normalize_rgb(clip: torch.Tensor) -> torch.Tensor:
     return clip.movedim(-1, 1).float().mul_(1 / 127.5).sub_(1.0)
 
 
-def normalize_flow(clip: torch.Tensor, scale: torch.Tensor) -> torch.Tensor:
-    """Convert uint8 (B, T, H, W, 2) flow to channels-last float32 (B, 2, T, H, W) in [-1, 1].
+def normalize_flow(clip: torch.Tensor, scale: torch.Tensor, compress: torch.Tensor | None = None) -> torch.Tensor:
+    """Convert stored flow to the model input that the flow of the resized video would give.
 
-    The bytes are round(127 · clip(value / bound, −1, 1)) + 128. ``scale`` holds the float32 (B, 2) resize factors of u
-    and v, and rescaled values are clamped to the bound.
+    Args:
+        clip: uint8 (B, T, H, W, 2), as ``Quantization.quantize`` returns it.
+        scale: float32 (B, 2) resize factors of u and v.
+        compress: For compressed flow, its ε as a fraction of the bound, float32 (B, 1).
+
+    Returns:
+        Channels-last float32 (B, 2, T, H, W), clamped to [-1, 1].
     """
+    if compress is not None:
+        return _normalize_compressed_flow(clip, scale, compress)
     flow = clip.float().sub_(128.0).mul_(1 / 127.0)
     # Broadcasting over whole rows vectorizes, whereas the innermost dimension has only two elements.
     rows = flow.flatten(3).mul_(scale.repeat(1, clip.shape[3])[:, None, None]).clamp_(-1.0, 1.0)
     return rows.view(clip.shape).movedim(-1, 1)
+
+
+def _normalize_compressed_flow(clip: torch.Tensor, scale: torch.Tensor, epsilon: torch.Tensor) -> torch.Tensor:
+    """Expand c = f / (|f|² + ε²)^¼ to the flow f, scale that, and compress it again, in units of the bound."""
+    epsilon_squared = epsilon.square()
+    compressed_bound = (1 + epsilon_squared) ** -0.25
+    u, v = (channel.float().sub_(128.0).mul_(compressed_bound / 127) for channel in clip.flatten(1, 3).unbind(-1))
+
+    # The factor s = |f| / |c| solves s⁴ = |c|²s² + ε².
+    half_squared = u.square().addcmul_(v, v).mul_(0.5)
+    expansion = half_squared.square().add_(epsilon_squared).sqrt_().add_(half_squared).sqrt_()
+    u.mul_(expansion).mul_(scale[:, :1])
+    v.mul_(expansion).mul_(scale[:, 1:])
+
+    divisor = u.square().addcmul_(v, v).add_(epsilon_squared).sqrt_().sqrt_().mul_(compressed_bound)
+    flow = torch.stack([u.div_(divisor), v.div_(divisor)], dim=-1).clamp_(-1.0, 1.0)
+    return flow.view(clip.shape).movedim(-1, 1)
 
 
 def normalize_motion(clip: torch.Tensor, zero: int, scale: int) -> torch.Tensor:
@@ -91,7 +115,8 @@ def to_model_input(batch: dict[str, torch.Tensor], device: torch.device) -> dict
             inputs["flow"] = normalize_motion(clip, *batch["flow_stored"].tolist())
         else:
             u_scale, v_scale = inputs["flow_scale"].unbind(1)
-            inputs["flow"] = normalize_flow(clip, torch.stack([torch.where(flow_flip, -u_scale, u_scale), v_scale], 1))
+            scale = torch.stack([torch.where(flow_flip, -u_scale, u_scale), v_scale], 1)
+            inputs["flow"] = normalize_flow(clip, scale, inputs.pop("flow_compress", None))
 
     for name in CHANNELS.keys() & inputs.keys():
         padding = inputs.pop(f"{name}_padding", None)

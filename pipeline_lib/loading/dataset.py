@@ -32,12 +32,13 @@ from pipeline_lib.loading.augmentations import (
     sample_mixup,
 )
 from pipeline_lib.loading.index import FLOW_STORED, ClipIndex, OpenShards
-from pipeline_lib.loading.jpeg import FrameCache, StoredFrameError, decode_frames, decode_motion, read_encoded
+from pipeline_lib.loading.jpeg import FrameCache, StoredFrameError, decode_motion, read_encoded, read_rgb
 from pipeline_lib.loading.sampling import (
     AUGMENTATION,
     BALANCING,
     COLOR_MIXING,
     COLORS,
+    PADDING,
     ClipRequest,
     epoch_order,
     generator,
@@ -83,6 +84,7 @@ class ClipReader:
             - ``rgb``: uint8 (B, T, H, W, 3).
             - ``flow``: uint8 (B, T, H, W, C). Optical flow has C = 2 and zero point 128.
             - ``flow_scale``: float32 (B, 2) resize factors for u and v.
+            - ``flow_compress``: float32 (B, 1) ε as a fraction of the bound, only for compressed flow.
             - ``flow_stored``: int64 (2,) zero point and scale, only for motion other than flow.
             - ``flip``: bool (B,).
             - ``rgb_padding``, ``flow_padding``: bool (B, T), only if ``pad_mode: pad`` padded any frame.
@@ -109,6 +111,8 @@ class ClipReader:
             batch["flow"] = self._pixels("flow", num_channels, requests, padding)
             cuts = [request.cut(*self._shape(request.video)) for request in requests]
             batch["flow_scale"] = torch.tensor([cut.factors for cut in cuts], dtype=torch.float32)
+            if index.motion_compress:
+                batch["flow_compress"] = torch.full((len(requests), 1), index.motion_compress / index.motion_bound)
             if index.motion_stored != FLOW_STORED:
                 batch["flow_stored"] = torch.tensor(zero_and_scale)
 
@@ -138,16 +142,20 @@ class ClipReader:
         for video, batch_indices in by_video.items():
             shard = self._shards[paths[index.shards[video]]]
             video_requests = [requests[i] for i in batch_indices]
-            clips = read_encoded(shard, int(first[video]), int(index.video_frames[video]), video_requests)
-            for batch_index, clip in zip(batch_indices, clips, strict=True):
-                padding[batch_index] = [frame is None for frame in clip]
+            first_frame = int(first[video])
+            video_frames = int(index.video_frames[video])
+            for batch_index, request in zip(batch_indices, video_requests, strict=True):
+                if request.pad_mode == "pad":
+                    is_padded = request.indices(video_frames) == PADDING
+                    padding[batch_index] = is_padded[::-1] if request.reverse else is_padded
 
             out = [pixels[i] for i in batch_indices]
             try:
                 if name == "flow":
+                    clips = read_encoded(shard, first_frame, video_frames, video_requests)
                     decode_motion(clips, *self._shape(video), video_requests, out, cache)
                 else:
-                    decode_frames(clips, video_requests, out, cache)
+                    read_rgb(shard, first_frame, video_frames, video_requests, out, cache)
             except StoredFrameError as error:
                 raise UserError(
                     f"{paths[index.shards[video]]}: {error}. Delete the shard, and run the same target again."

@@ -93,6 +93,8 @@ class ClipIndex:
     """SHA-256 over the selected videos, their labels and their frames."""
     motion_stored: tuple[int, int, int] = FLOW_STORED
     """Number of motion channels, the byte value of zero, and the distance from it to the bound."""
+    motion_compress: float | None = None
+    """The ε of compressed flow (``Motion.compress``), in pixels."""
     inputs: dict[Path | str, str] = field(default_factory=dict)
     """The shards for provenance: glob pattern below the output root → digest of the matching files."""
     strengths: Strengths | None = None
@@ -243,6 +245,7 @@ def build_index(
     parts = [np.empty(0, _ROW)]
     origins = []
     bound = 0.0
+    compress_epsilon = None
     stored = FLOW_STORED
     frames_parameters = None
     for name, group in listed.groupby("shard"):
@@ -257,6 +260,7 @@ def build_index(
         if motion:
             quantization = shards[1].record["parameters"]["quantization"]
             bound = float(quantization["bound"])
+            compress_epsilon = quantization.get("compress")
             stored = (len(quantization["channels"]), quantization["zero"], quantization["scale"])
         rows = _rows_of_shard(position, group, shards)
         parts.append(rows)
@@ -313,6 +317,7 @@ def build_index(
         motion_paths=motion_paths,
         motion_bound=bound,
         motion_stored=stored,
+        motion_compress=compress_epsilon,
         inputs=inputs,
         strengths=strengths,
         keyframes=keyframes,

@@ -2,6 +2,7 @@
 
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
+from dataclasses import replace
 from typing import TYPE_CHECKING, TypeAlias
 
 import cv2
@@ -192,6 +193,45 @@ def decode_frames(
     """
     frames = _decoded(clips, "RGB", requests, cache)
     _write(((destinations, [image], shape) for destinations, image, shape in frames), requests, out)
+
+
+def read_rgb(
+    shard: "FrameSource",
+    first: int,
+    video_frames: int,
+    requests: Sequence[ClipRequest],
+    out: Sequence[np.ndarray],
+    cache: FrameCache | None = None,
+) -> None:
+    """Read and decode the RGB clips of one video. A frame between two stored frames is their linear blend.
+
+    Args:
+        shard: The shard, or the in-memory video, that holds the frames.
+        first: Index in ``shard`` of the video's first frame.
+        video_frames: Number of stored frames of the video.
+        requests: The clips, all of one length and size.
+        out: One contiguous uint8 (T, H, W, 3) array per clip, written in place. Padded frames are left untouched.
+        cache: Decoded frames to reuse across calls.
+
+    Raises:
+        StoredFrameError: If a JPEG is invalid.
+    """
+    positions = np.array([request.positions(video_frames) for request in requests])
+    weights = positions % 1
+    if not weights.any():
+        decode_frames(read_encoded(shard, first, video_frames, requests), requests, out, cache)
+        return
+
+    neighbors = []
+    for indices in (np.floor(positions), np.ceil(positions)):
+        neighbors += [replace(request, frames=tuple(row)) for request, row in zip(requests, indices, strict=True)]
+    later_clips = [np.empty_like(clip) for clip in out]
+    decode_frames(read_encoded(shard, first, video_frames, neighbors), neighbors, [*out, *later_clips], cache)
+
+    for request, clip, later, clip_weights in zip(requests, out, later_clips, weights.tolist(), strict=True):
+        for frame, weight in enumerate(clip_weights[::-1] if request.reverse else clip_weights):
+            if weight:
+                cv2.addWeighted(clip[frame], 1 - weight, later[frame], weight, 0, clip[frame])
 
 
 def decode_motion(

@@ -13,6 +13,7 @@ from pipeline_lib.artifacts.tables import read_table
 from pipeline_lib.config.experiments import EvalConfig
 from pipeline_lib.config.training import PadMode, SamplingConfig
 from pipeline_lib.utils.errors import UserError
+from pipeline_lib.video.timing import RATE_TOLERANCE
 
 # RNG stream IDs. Each gives an independent stream for the same seed.
 ORDER = 1
@@ -47,7 +48,7 @@ class StoredVideo(NamedTuple):
     """Metadata of a video as stored in its shard.
 
     ``row`` is its row in the index, ``height`` and ``width`` are in pixels, and ``fps`` is 0 if unknown.
-    ``format_fps`` is the rate of its frame format, which a slower video does not reach, or None for the native rate.
+    ``format_fps`` is the rate of its frame format, which ``fps`` may differ from, or None for the native rate.
     """
 
     row: int
@@ -100,9 +101,23 @@ def stored_stride(stride: int, fps: float | None, video: StoredVideo) -> float:
     return stride * video.fps / fps
 
 
-def pair_offset(sampling: SamplingConfig, video: StoredVideo) -> int | None:
-    """Return ``sampling.frame_offset`` in stored frames, of which a video slower than its frame format has fewer."""
-    return sampling.frame_offset and max(1, round(stored_stride(sampling.frame_offset, None, video)))
+def _snap_to_frames(distance: float) -> float:
+    """Round a distance in frames that is almost whole, so that 29.97 fps needs no interpolation to reach 30."""
+    return round(distance) if math.isclose(distance, round(distance), rel_tol=RATE_TOLERANCE) else distance
+
+
+def clip_stride(sampling: SamplingConfig, video: StoredVideo) -> float:
+    """Return ``sampling.stride`` in stored frames."""
+    stride = stored_stride(sampling.stride, sampling.fps, video)
+    return _snap_to_frames(stride) if sampling.interpolate else stride
+
+
+def pair_offset(sampling: SamplingConfig, video: StoredVideo) -> float | None:
+    """Return ``sampling.frame_offset`` in stored frames. It can be fractional only with ``sampling.interpolate``."""
+    if sampling.frame_offset is None:
+        return None
+    offset = stored_stride(sampling.frame_offset, None, video)
+    return _snap_to_frames(offset) if sampling.interpolate else max(1, round(offset))
 
 
 def frame_of(seconds: np.ndarray, fps: np.ndarray | float) -> np.ndarray:
@@ -121,8 +136,16 @@ def frame_offsets(num_frames: int, stride: float) -> np.ndarray:
     return frame_of(np.arange(num_frames), stride)
 
 
-def clip_span(num_frames: int, stride: float) -> int:
-    """Return the number of video frames that a clip spans, first to last inclusive."""
+def clip_span(num_frames: int, stride: float, interpolate: bool = False) -> int:
+    """Return the number of video frames that a clip spans, first to last inclusive.
+
+    Args:
+        num_frames: The clip length.
+        stride: In stored frames.
+        interpolate: Whether the clip's last frame needs both of its neighbors, instead of the nearest.
+    """
+    if interpolate:
+        return math.ceil(round((num_frames - 1) * stride, 6)) + 1
     return int(frame_offsets(num_frames, stride)[-1]) + 1
 
 
@@ -160,18 +183,21 @@ def whole_length(protocol: EvalConfig, num_frames: int, stride: float, video_fra
     return length if protocol.max_frames is None else min(length, protocol.max_frames)
 
 
-def latest_start(num_frames: int, stride: float, video_frames: int) -> int:
+def latest_start(num_frames: int, stride: float, video_frames: int, interpolate: bool = False) -> int:
     """Return the last start frame at which the clip fits, or 0 if the video is shorter than the clip.
 
     Args:
         num_frames: The clip length.
         stride: In stored frames.
         video_frames: Number of stored frames of the video.
+        interpolate: As in ``clip_span``.
     """
-    return max(0, video_frames - clip_span(num_frames, stride))
+    return max(0, video_frames - clip_span(num_frames, stride, interpolate))
 
 
-def uniform_starts(num_clips: int, num_frames: int, stride: float, video_frames: int) -> list[int]:
+def uniform_starts(
+    num_clips: int, num_frames: int, stride: float, video_frames: int, interpolate: bool = False
+) -> list[int]:
     """Return the start frames of clips spaced uniformly from the beginning to the end of a video.
 
     Follows R(2+1)D (Tran et al. 2018, section 4.1: "10 clips uniformly sampled").
@@ -181,8 +207,9 @@ def uniform_starts(num_clips: int, num_frames: int, stride: float, video_frames:
         num_frames: The clip length.
         stride: In stored frames.
         video_frames: Number of stored frames of the video.
+        interpolate: As in ``clip_span``.
     """
-    latest = latest_start(num_frames, stride, video_frames)
+    latest = latest_start(num_frames, stride, video_frames, interpolate)
     if num_clips == 1:
         return [latest // 2]
     return [round(start) for start in np.linspace(0, latest, num_clips)]
@@ -265,12 +292,14 @@ class ClipRequest:
     """(height, width) to resize to before cropping, in pixels."""
     pad_mode: PadMode = "loop"
     """Padding mode past the end of the video."""
-    frames: tuple[int, ...] | None = None
-    """Explicit frame indices. Overrides ``stride`` and ``pad_mode``."""
-    frame_offset: int | None = None
+    frames: tuple[float, ...] | None = None
+    """Explicit frame positions. Overrides ``stride`` and ``pad_mode``."""
+    frame_offset: float | None = None
     """In RGB clips, follow each of ``frames`` with the frame this much later."""
     whole: tuple[int, int] | None = None
     """(height, width) of a non-square, full-frame clip in pixels. Overrides ``crop``."""
+    interpolate: bool = False
+    """Blend RGB frames that fall between two stored frames."""
 
     @property
     def size(self) -> tuple[int, int]:
@@ -280,8 +309,21 @@ class ClipRequest:
     def indices(self, video_frames: int) -> np.ndarray:
         """Return the int64 (num_frames,) frame indices before reversal, with ``PADDING`` for padded frames."""
         if self.frames is not None:
-            return np.array(self.frames, dtype=np.int64)
+            return np.rint(self.frames).astype(np.int64)
         return frame_indices(self.start, self.num_frames, self.stride, video_frames, self.pad_mode)
+
+    def positions(self, video_frames: int) -> np.ndarray:
+        """Return the (num_frames,) positions of the RGB frames: ``indices``, but not rounded if ``interpolate``."""
+        if self.frames is not None:
+            return np.array(self.frames)
+        indices = self.indices(video_frames)
+        if not self.interpolate:
+            return indices
+
+        offsets = self.stride * np.arange(self.num_frames)
+        # Each loop through the video moves the start back by its length.
+        starts = indices - frame_offsets(self.num_frames, self.stride) if self.pad_mode == "loop" else self.start
+        return np.where(indices == PADDING, PADDING, np.clip(starts + offsets, 0, video_frames - 1))
 
     def as_pairs(self, video_frames: int) -> "ClipRequest":
         """Return the request for the RGB frames that this clip's flow is computed from."""
@@ -367,14 +409,15 @@ def random_request(
     no_augment = sampling.augmentation == "none"
     frame_offset = pair_offset(sampling, video)
     if sampling.spacing == "segments":
-        num_starts = max(1, video.num_frames - (frame_offset or 0))
+        num_starts = max(1, video.num_frames - math.ceil(frame_offset or 0))
         frames = segment_frames(sampling.num_frames, num_starts, uniform[NUM_UNIFORM:])
         start = frames[0]
         stride = 1.0
     else:
         frames = None
-        stride = stored_stride(sampling.stride, sampling.fps, video)
-        start = int(uniform[0] * (latest_start(sampling.num_frames, stride, video.num_frames) + 1))
+        stride = clip_stride(sampling, video)
+        latest = latest_start(sampling.num_frames, stride, video.num_frames, sampling.interpolate)
+        start = int(uniform[0] * (latest + 1))
 
     short_side = None
     if sampling.short_side is not None:
@@ -401,6 +444,7 @@ def random_request(
         pad_mode=sampling.pad_mode,
         frames=frames,
         frame_offset=frame_offset,
+        interpolate=sampling.interpolate,
     )
 
 
@@ -415,13 +459,15 @@ def resampled_request(request: ClipRequest, sampling: SamplingConfig, video: Sto
     zoom = sampling.crop / request.crop
     resize = request.resize and (round(zoom * request.resize[0]), round(zoom * request.resize[1]))
     short_side = request.short_side and round(zoom * request.short_side)
-    request = replace(request, crop=sampling.crop, resize=resize, short_side=short_side)
+    request = replace(
+        request, crop=sampling.crop, resize=resize, short_side=short_side, interpolate=sampling.interpolate
+    )
     if sampling.num_frames == request.num_frames:
         return request
 
-    stride = stored_stride(sampling.stride, sampling.fps, video)
+    stride = clip_stride(sampling, video)
     # With a smaller stride, the last frame comes a little later, and must not fall past the end of the video.
-    start = min(request.start, latest_start(sampling.num_frames, stride, video.num_frames))
+    start = min(request.start, latest_start(sampling.num_frames, stride, video.num_frames, sampling.interpolate))
     return replace(request, start=start, num_frames=sampling.num_frames, stride=stride)
 
 
@@ -555,14 +601,22 @@ def video_requests(protocol: EvalConfig, sampling: SamplingConfig, video: Stored
     short_side, resize = eval_resize(sampling, crop)
     pad_mode = protocol.pad_mode or sampling.pad_mode
     request = ClipRequest(
-        video.row, 0, num_frames, crop, short_side, resize=resize, reverse=protocol.reverse, pad_mode=pad_mode
+        video.row,
+        0,
+        num_frames,
+        crop,
+        short_side,
+        resize=resize,
+        reverse=protocol.reverse,
+        pad_mode=pad_mode,
+        interpolate=sampling.interpolate,
     )
 
     frame_offset = pair_offset(sampling, video)
     if protocol.num_clips == "all_frames":
         if frame_offset:
             raise UserError("num_clips: a model of frame pairs cannot take `all_frames`; give a number.")
-        stride = stored_stride(sampling.stride, sampling.fps, video)
+        stride = clip_stride(sampling, video)
         length = whole_length(protocol, num_frames, stride, video.num_frames)
         clips = [replace(request, stride=stride, num_frames=length)]
     elif sampling.spacing == "segments":
@@ -570,11 +624,11 @@ def video_requests(protocol: EvalConfig, sampling: SamplingConfig, video: Stored
         for clip in range(protocol.num_clips):
             # Clips of pairs are spread over the segments. Other clips are identical, as in PySlowFast's ssv2.py.
             shift = np.full(num_frames, (clip + 0.5) / protocol.num_clips) if frame_offset else None
-            frames = segment_frames(num_frames, max(1, video.num_frames - (frame_offset or 0)), shift)
+            frames = segment_frames(num_frames, max(1, video.num_frames - math.ceil(frame_offset or 0)), shift)
             clips.append(replace(request, start=frames[0], frames=frames, frame_offset=frame_offset))
     else:
-        stride = stored_stride(sampling.stride, sampling.fps, video)
-        starts = uniform_starts(protocol.num_clips, num_frames, stride, video.num_frames)
+        stride = clip_stride(sampling, video)
+        starts = uniform_starts(protocol.num_clips, num_frames, stride, video.num_frames, sampling.interpolate)
         clips = [replace(request, start=start, stride=stride) for start in starts]
 
     positions = crop_positions(protocol.num_crops, *request.resized(video.height, video.width))

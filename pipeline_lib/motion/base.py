@@ -121,14 +121,16 @@ class FramePairs:
     displacement in ``frame_offset`` frames of the frame format, however slow the camera was.
 
     Attributes:
-        frames: int (N,) indices of the frames. Pair i consists of ``frames[i]`` and ``frames[i + abs(frame_offset)]``.
-        scales: (N − abs(frame_offset),) factor for the motion of each pair.
+        frames: int (N,) indices of the frames. Pair i consists of ``frames[i]`` and ``frames[i + abs(offset)]``.
+        scales: (N − abs(offset),) factor for the motion of each pair.
         rows: int (T,), the pair for each frame of the video. A frame without a partner takes its nearest neighbor's.
+        offset: ``frame_offset`` in stored frames, which is smaller in a video that is slower than its frame format.
     """
 
     frames: np.ndarray
     scales: np.ndarray
     rows: np.ndarray
+    offset: int
 
     @classmethod
     def of(cls, thumbnails: Iterable[np.ndarray], frame_offset: int, speed: float = 1.0) -> Self:
@@ -139,16 +141,17 @@ class FramePairs:
             frame_offset: Motion runs from frame t to t + ``frame_offset``.
             speed: The video's frame rate divided by that of the frame format.
         """
-        reach = abs(frame_offset)
+        reach = max(1, round(abs(frame_offset) * min(speed, 1)))
+        offset = reach if frame_offset > 0 else -reach
         changes = [frame_change(*pair) for pair in pairwise(thumbnails)]
         every_frame = np.arange(len(changes) + 1)
         frames = distinct_frames(changes)
         if len(frames) <= reach:
             frames = every_frame
 
-        scales = speed * reach / (frames[reach:] - frames[:-reach])
-        rows = np.searchsorted(frames, every_frame, "right") - 1 + min(frame_offset, 0)
-        return cls(frames, scales, rows.clip(0, len(frames) - reach - 1))
+        scales = speed * abs(frame_offset) / (frames[reach:] - frames[:-reach])
+        rows = np.searchsorted(frames, every_frame, "right") - 1 + min(offset, 0)
+        return cls(frames, scales, rows.clip(0, len(frames) - reach - 1), offset)
 
 
 def pair_indices(num_frames: int, frame_offset: int) -> list[tuple[int, int]]:

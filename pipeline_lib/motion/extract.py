@@ -70,10 +70,11 @@ class _Video:
 
 
 class _Chunk(NamedTuple):
-    """Consecutive decoded frames of one video, and the factor for the motion of each pair."""
+    """Consecutive decoded frames of one video, the offset within each pair, and the factor for its motion."""
 
     video: _Video
     frames: np.ndarray
+    offset: int
     scales: np.ndarray
     is_last: bool
 
@@ -102,7 +103,7 @@ def _chunks(shard: Shard, positions: list[int], targets: Sequence[_Target], pool
         video = _Video(stored, [[] for _ in targets])
         if stored.num_frames <= reach:
             video.error = f"{stored.num_frames} frames; a frame offset of {frame_offset} needs {reach + 1}"
-            yield _Chunk(video, np.empty(0), np.empty(0), is_last=True)
+            yield _Chunk(video, np.empty(0), frame_offset, np.empty(0), is_last=True)
             continue
 
         size = method.pairs_per_call(stored.height, stored.width)
@@ -113,9 +114,9 @@ def _chunks(shard: Shard, positions: list[int], targets: Sequence[_Target], pool
 
         for start in range(0, len(pairs.scales), size):
             stop = start + size
-            chunk_jpegs = [jpegs[frame] for frame in pairs.frames[start : stop + reach]]
+            chunk_jpegs = [jpegs[frame] for frame in pairs.frames[start : stop + abs(pairs.offset)]]
             frames = np.stack(list(pool.map(decode_frame, chunk_jpegs, repeat(method.color))))
-            yield _Chunk(video, frames, pairs.scales[start:stop], is_last=stop >= len(pairs.scales))
+            yield _Chunk(video, frames, pairs.offset, pairs.scales[start:stop], is_last=stop >= len(pairs.scales))
 
 
 Conversion = Callable[[MotionMethod, torch.Tensor], torch.Tensor]
@@ -362,9 +363,10 @@ def _run(shard: Shard, targets: Sequence[_Target], spec: MotionSpec, num_threads
             ahead.append(prefetcher.submit(next, chunks, None))
             video = chunk.video
             if video.error is None:
+                chunk_kind = kind.model_copy(update={"frame_offset": chunk.offset})
                 try:
                     with timed("device"):
-                        images = motion_images_with_retry(kind, methods, chunk.frames, chunk.scales)
+                        images = motion_images_with_retry(chunk_kind, methods, chunk.frames, chunk.scales)
                 except ValueError as error:
                     video.error = str(error)
                 else:

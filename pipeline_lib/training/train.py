@@ -622,7 +622,7 @@ def _finish(
     spec_path = stage.output.with_name(SPECIFICATION)
     write_json(spec_path, spec.model_dump(mode="json"))
     write_bytes(log_path, log)
-    config = InferenceConfig.from_training(spec, index.classes, index.frame_format, index.fps)
+    config = InferenceConfig.from_training(spec, index.classes, index.frame_format)
     metadata = {
         "specification": spec.model_dump(mode="json"),
         "provenance": stage.record | companion_digests([log_path, spec_path]),

@@ -29,7 +29,7 @@ from pipeline_lib.video.ffmpeg import (
     ffmpeg_executable,
     segment_margin,
 )
-from pipeline_lib.video.timing import measure_timing
+from pipeline_lib.video.timing import measure_timing, stored_fps
 
 logger = logging.getLogger(__name__)
 
@@ -79,7 +79,7 @@ class DecodingOptions:
 
     Attributes:
         short_side: Larger videos are downscaled to this short side, in pixels.
-        fps: Highest output frame rate. None keeps every frame.
+        fps, decimate: As in ``FrameFormat``. Without ``fps``, every frame is kept.
         repeat_frames: Whether to reach ``fps`` by repeating frames where the video is slower.
         square_pixels: Whether to stretch pixels that are not square, as a player does.
         keep_corrupt: Whether to ignore errors and keep the frames that decode.
@@ -96,6 +96,7 @@ class DecodingOptions:
 
     short_side: int
     fps: float | None = None
+    decimate: bool = False
     repeat_frames: bool = False
     square_pixels: bool = True
     keep_corrupt: bool = False
@@ -123,7 +124,7 @@ class DecodingOptions:
         """Create the options for a shard list entry, or for a probe as a dict."""
         options |= {key: video[key] for key in (*SOURCE_KEYS, "start", "end", "max_frames") if key in video}
         options["start_offset"] = options.pop(START_OFFSET_KEY, 0.0)
-        options |= frame_format.model_dump(include={"short_side", "square", "fps", "normalize_contrast"})
+        options |= frame_format.model_dump(include={"short_side", "square", "fps", "decimate", "normalize_contrast"})
         return cls(source_fps=video.get("images_per_second") or video.get("fps"), **options)
 
     @property
@@ -133,7 +134,7 @@ class DecodingOptions:
             return self.source_fps
         if self.repeat_frames:
             return self.fps
-        return min(self.fps, self.min_fps or self.source_fps or self.fps)
+        return stored_fps(self.min_fps or self.source_fps or self.fps, self.fps, self.decimate)
 
     @property
     def margin(self) -> float:

@@ -8,6 +8,8 @@ import numpy as np
 
 THUMBNAIL_SIDE = 64
 """Approximate size, in pixels, of the images that :func:`frame_change` compares."""
+RATE_TOLERANCE = 0.02
+"""Relative difference up to which two frame rates, such as 29.97 and 30, count as the same."""
 
 # Resampling fills a pause with one frame, so a video is rejected if a pause exceeds both limits.
 _GAP_SECONDS = 600.0
@@ -98,6 +100,26 @@ def measure_timing(intervals: np.ndarray, tick: float, stated: Iterable[float | 
         problem = f"clock gap: frame {longest + 1} comes {intervals[longest]:.0f} s after the one before"
         return FrameRate(fps, min_fps, problem)
     return FrameRate(fps, min_fps)
+
+
+def stored_fps(source_fps: float, format_fps: float | None, decimate: bool) -> float:
+    """Return the rate at which a frame format stores a video. It never exceeds the video's own.
+
+    Args:
+        source_fps: The rate that the video sustains.
+        format_fps: The rate of the frame format, or None to keep every frame.
+        decimate: Whether to keep every k-th frame, for the largest k that still reaches ``format_fps``.
+
+    Examples:
+        >>> [stored_fps(fps, 15, decimate=True) for fps in (10, 25, 29.97, 60)]
+        [10.0, 25.0, 14.985, 15.0]
+    """
+    if format_fps is None:
+        return source_fps
+    if not decimate:
+        return min(source_fps, format_fps)
+    step = int((1 + RATE_TOLERANCE) * source_fps / format_fps)
+    return source_fps / max(step, 1)
 
 
 def frame_change(first: np.ndarray, second: np.ndarray) -> float:

@@ -5,10 +5,9 @@ distill_presets:
     description: pretrained networks and TV-L1 flow, for a GPU
     model: {name: torchvision/r2plus1d_18}
     pretrained: true
-    # torchvision trained its Kinetics weights on 16 frames at 15 fps.
-    frame_format: short128_15fps
-    large_frame_format: short256_15fps
-    motion: tvl1
+    frame_format: distill_gpu
+    large_frame_format: distill_gpu_256
+    motion: tvl1_compressed
     recipe: distill_gpu
     objective: {label_smoothing: 0.1}
     protocols: [ten_clips]
@@ -20,8 +19,8 @@ distill_presets:
       - These small networks show what distillation changes. For the best accuracy on a CPU, use `flowdistill fit`.
     model: {name: motion_net_small}
     pretrained: false
-    frame_format: short64_contrast
-    large_frame_format: short256_native
+    frame_format: distill_small
+    large_frame_format: distill_small_256
     motion: dis_pairs
     recipe: distill_small
     objective: {label_smoothing: 0.1}

@@ -10,13 +10,15 @@ frame_formats:
   short320_30fps: {short_side: 320, fps: 30.0, jpeg_quality: 75}
   # The authors of R(2+1)D resample Kinetics to this frame rate (facebookresearch/VMZ, c2/tutorials/kinetics_train.md).
   short128_30fps: {short_side: 128, fps: 30.0, jpeg_quality: 75}
-  short128_15fps: {short_side: 128, fps: 15.0, jpeg_quality: 75}
-  short256_15fps: {short_side: 256, fps: 15.0, jpeg_quality: 75}
   short128_native: {short_side: 128, jpeg_quality: 75}
   short96_native: {short_side: 96, jpeg_quality: 90}
   short64_native: {short_side: 64, jpeg_quality: 90}
-  short64_contrast: {short_side: 64, jpeg_quality: 90, normalize_contrast: true}
   short64_8fps: {short_side: 64, fps: 8.0, jpeg_quality: 90}
   short48_native: {short_side: 48, jpeg_quality: 90}
   short48_8fps: {short_side: 48, fps: 8.0, jpeg_quality: 90}
   short96_best: {short_side: 96, jpeg_quality: 100}
+  # The presets of distill_NAME. torchvision trained its Kinetics weights on 16 frames at 15 fps.
+  distill_gpu: {short_side: 128, fps: 15.0, decimate: true, jpeg_quality: 75}
+  distill_gpu_256: {short_side: 256, fps: 15.0, decimate: true, jpeg_quality: 75}
+  distill_small: {short_side: 64, fps: 30.0, decimate: true, jpeg_quality: 90, normalize_contrast: true}
+  distill_small_256: {short_side: 256, fps: 30.0, decimate: true, jpeg_quality: 75}

@@ -2,6 +2,8 @@
 motions:
   # I3D, S3D-G and D3D use OpenCV's DualTVL1 with its default parameters, and clip the flow to ±20 px.
   tvl1: {method: tvl1, frame_offset: 1, bound: 20.0, jpeg_quality: 95}
+  # For the preset `gpu`. `tvl1` rounds motion below 0.08 px to zero, and this only below 0.004 px.
+  tvl1_compressed: {method: tvl1, compress: 0.05, bound: 20.0}
   # R(2+1)D's temporal stream.
   farneback: {method: farneback, frame_offset: 1, bound: 20.0, jpeg_quality: 95}
   # For two-phase distillation on frame pairs, as in `demo` and `claim_jhmdb`.

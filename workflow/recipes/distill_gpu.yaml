@@ -8,4 +8,4 @@ global_batch_size: 32
 micro_batch_size: 16
 dropout: 0.5
 precision: bfloat16
-sampling: {num_frames: 16, short_side: [128, 160], crop: 112}
+sampling: {num_frames: 16, interpolate: true, short_side: [128, 160], crop: 112}

@@ -7,4 +7,4 @@ min_steps: 1500
 global_batch_size: 16
 dropout: 0.3
 log_every: 20
-sampling: {spacing: segments, num_frames: 4, frame_offset: 2, short_side: [48, 48], crop: 48, area: [0.25, 1.0], color_mixing: true}
+sampling: {spacing: segments, num_frames: 4, frame_offset: 2, interpolate: true, short_side: [48, 48], crop: 48, area: [0.25, 1.0], color_mixing: true}

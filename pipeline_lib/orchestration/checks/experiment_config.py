@@ -343,6 +343,8 @@ class _Checks:
         if not objective.needs_keyframes:
             return
 
+        if self.recipe.sampling.interpolate:
+            yield "overrides.sampling", "detection does not support `interpolate`. Set it to false."
         if getattr(objective, "endpoint", None) == "logits":
             yield "objective.endpoint", "logits have no spatial grid to pool boxes from. Choose an earlier layer."
         if not self.dataset.has_boxes:

@@ -54,7 +54,7 @@ def _frame_format_differences(
     keys = ["normalize_contrast"]
     if "flow" in streams(teacher.modality):
         # Flow is computed and clipped on the stored frames, so its magnitude depends on their size and rate.
-        keys += ["fps", "short_side", "square"]
+        keys += ["fps", "decimate", "short_side", "square"]
     elif teacher_sampling.fps is None and teacher_sampling.spacing == "stride":
         keys.append("fps")
 

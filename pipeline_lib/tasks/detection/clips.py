@@ -267,8 +267,9 @@ class KeyframeClips(ProtocolClips):
         union = self._reader.read([first])
 
         batch: Batch = {name: union[name][0][positions] for name in self._reader.modalities}
-        if "flow_scale" in union:
-            batch["flow_scale"] = union["flow_scale"].repeat(len(requests), 1)
+        for name in ("flow_scale", "flow_compress"):
+            if name in union:
+                batch[name] = union[name].repeat(len(requests), 1)
         if "flow_stored" in union:
             batch["flow_stored"] = union["flow_stored"]
 

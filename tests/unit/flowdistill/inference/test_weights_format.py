@@ -45,7 +45,7 @@ def test_config_keys_change_only_with_the_format_version() -> None:
     ]
     assert FORMAT_VERSION == 5
     assert keys == [
-        "classes fps fps_range frame_format has_classifier head modality model motion multi_label num_classes "
+        "classes frame_format has_classifier head modality model motion multi_label num_classes "
         "precision protocol sampling task two_dimensional",
         "crop fps frame_offset num_frames pad_mode resize short_side spacing stride",
         "fps jpeg_quality motion_crop normalize_contrast short_side",
@@ -65,6 +65,7 @@ def test_training_keys_of_another_version_do_not_break_loading(tmp_path: Path) -
     layout = Layout(tmp_path)
     model, path = make_run(layout, SPEC), layout.weights("baseline", "1", "0")
     tensors, metadata = load_weights(path)
+    metadata["config"] |= {"fps": 25.0, "fps_range": None}
     save_weights(path, tensors, metadata | {"specification": {"renamed": {"epochs": 3}}, "added": 1})
     torch.testing.assert_close(load_replicate(layout, SPEC).network.state_dict(), model.state_dict())
     assert load_model(path).classes == CLASSES

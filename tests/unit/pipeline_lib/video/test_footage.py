@@ -218,16 +218,15 @@ def test_a_low_frame_rate_camera_gives_the_true_speed_in_every_flow_field(
 
 @pytest.fixture(scope="module")
 def predictor(tmp_path_factory: pytest.TempPathFactory) -> Predictor:
-    """Return a model trained on videos at their native frame rates, all but one at 25 fps."""
+    """Return a model trained on frames at 25 fps."""
     layout, spec = Layout(tmp_path_factory.mktemp("footage")), training_spec("b")
     make_run(layout, spec)
-    config = InferenceConfig.from_training(spec, CLASSES, NATIVE.model_dump(), [25.0] * 19 + [75.0])
+    config = InferenceConfig.from_training(spec, CLASSES, NATIVE.model_dump() | {"fps": 25.0})
     return Predictor(ClipAdapter(replace(load_trained(layout.weights("b", "1", "0"), "cpu"), config=config)))
 
 
 def test_every_prediction_path_resamples_to_the_training_frame_rate(predictor: Predictor, tmp_path: Path) -> None:
     fast = np.repeat(panning(24)[..., None], 3, 3)
-    assert predictor.config.fps == 25
     expected = predictor.predict(fast[::3], num_clips=1).probabilities
     assert not np.array_equal(predictor.predict(fast, num_clips=1).probabilities, expected)
     for prediction in (
@@ -236,11 +235,6 @@ def test_every_prediction_path_resamples_to_the_training_frame_rate(predictor: P
         *predictor.stream(fast, fps=75),
     ):
         np.testing.assert_array_equal(prediction.probabilities, expected)
-
-
-def test_frame_rates_seen_in_training_are_not_resampled() -> None:
-    config = InferenceConfig.from_training(training_spec("b"), CLASSES, {}, [15.0, 25.0, 30.0])
-    assert [config.frame_format_for(fps).fps for fps in (10, 15, 29.97, 60)] == [25, None, None, 25]
 
 
 # Pixels
@@ -357,7 +351,7 @@ def test_files_pipes_and_the_flow_command_read_the_same_frames(predictor: Predic
     assert fps == pytest.approx(75) and np.abs(frames[::3, ..., 1].astype(int) - grays(video)).mean() < 2
     with subprocess.Popen(["cat", str(path)], stdout=subprocess.PIPE) as pipe, open(path, "rb") as file:
         for source in (pipe.stdout, file, path):
-            with open_stream(source, 0, predictor.config.frame_format_for) as stream:
+            with open_stream(source, 0, lambda _: predictor.config.frame_format) as stream:
                 (window,) = sliding_windows([stream], length=20, step=1)
                 assert (
                     window.videos[stream][0].read_frames(range(20)) == video.read_frames(range(20)) and stream.fps == 25
