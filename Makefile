@@ -131,7 +131,7 @@ soak: $(STAMP) ## the same tests with larger counts (many kills, many seeds); ho
 # The others train on whole datasets, for up to several hours each (docs/results.md): accuracy, d3d_datasets, detection on JHMDB,
 # encoders, familiarity, labeling and timeline. calibration, checking and forest_plot need their runs, and readme_figure needs its videos.
 BENCHMARKS := camera checksums dag flow_command flow_stage frames heads loader loader_memory \
-	manifest predict probes raft scenes scores training_loader training_pass training_step tvl1
+	manifest predict probes raft scenes scores training_loader training_step tvl1
 
 .PHONY: benchmarks
 benchmarks: $(STAMP) ## the benchmarks that need no whole dataset, a line of JSON each

@@ -199,10 +199,6 @@ def estimate(
             f"The length of the videos of {dataset} is not known, so this estimate assumes {seconds:g} s per video. "
             "It uses the real length once the manifest has probed the videos."
         )
-    if on_gpu and not hardware.cuda_graph:
-        print(
-            f"Training is estimated in eager mode. `{suggest('doctor')}` tests whether hardware.cuda_graph is faster."
-        )
     if on_gpu and measured["rates"]:
         print(f"GPU rates are those that `flowdistill doctor` measured with D3D and TV-L1 on {measured['gpu']}.")
     if on_gpu and bounds[0] != bounds[1]:

@@ -1,6 +1,5 @@
 """Check this machine's installation and GPUs, and measure the rates that the cost estimate uses."""
 
-import itertools
 import logging
 import math
 import subprocess
@@ -32,7 +31,6 @@ from pipeline_lib.objectives.base import Outputs, TrainModule
 from pipeline_lib.objectives.distillation import DistillationObjective
 from pipeline_lib.orchestration.plan import Plan
 from pipeline_lib.report.paper_tables.complexity import count
-from pipeline_lib.training.cuda_graphs import CHECKED_STEPS, GraphedPass, GraphError
 from pipeline_lib.training.train import prepare_torch
 from pipeline_lib.utils.caches import python_environment
 from pipeline_lib.utils.device import choose_device
@@ -43,8 +41,6 @@ from pipeline_lib.video.ffmpeg import ffmpeg_version
 logger = logging.getLogger(__name__)
 
 NCCL_SECONDS = 180
-MIN_GRAPH_SPEEDUP = 1.05
-"""A smaller speedup is within the noise of the measurement, and not worth the memory of a CUDA graph."""
 
 
 class SkippedError(Exception):
@@ -60,13 +56,6 @@ def calls_per_second(function: Callable[[], object], seconds: float) -> float:
         function()
         calls += 1
     return calls / (time.perf_counter() - start)
-
-
-def graph_advice(speedup: float, is_enabled: bool) -> str:
-    """Recommend a value of ``hardware.cuda_graph``, given the ratio of the graph's throughput to that of eager mode."""
-    if speedup >= MIN_GRAPH_SPEEDUP:
-        return "Keep `hardware.cuda_graph: true`." if is_enabled else "Set `hardware.cuda_graph: true` to use it."
-    return "Set `hardware.cuda_graph: false`." if is_enabled else "Leave `hardware.cuda_graph` off."
 
 
 class Doctor:
@@ -88,7 +77,7 @@ class Doctor:
 
     def run(self) -> Iterator[tuple[str, Literal["ok", "skipped", "FAILED"], str]]:
         """Yield the name, outcome and finding of each check. A failure does not stop the others."""
-        local = (self.installation, self.driver, self.flow, self.raft, self.loader, self.training, self.cuda_graph)
+        local = (self.installation, self.driver, self.flow, self.raft, self.loader, self.training)
         for check in (*local, self.nccl, self.collectives):
             try:
                 yield check.__name__, "ok", check()
@@ -155,9 +144,8 @@ class Doctor:
         self.rates["core_frames"] = 2 * self.recipe.sampling.num_frames * rate
         return f"{rate:.1f} clips/s of RGB and flow per core, without disk reads"
 
-    @cached_property
-    def _distillation(self) -> tuple[TrainModule, Callable[[Outputs], Outputs]]:
-        """The D3D student, and the function that maps a batch to its losses."""
+    def training(self) -> str:
+        """Time D3D's forward and backward pass. On a CPU, only run a small one."""
         prepare_torch(self.config.hardware, self.device)
         student, teacher = (
             to_device(TrainModule(build_network(self.spec.model, 400, modality, self.recipe.dropout)), self.device)
@@ -166,78 +154,30 @@ class Doctor:
         teacher.eval().requires_grad_(False)
         objective = DistillationObjective(self.spec.model_copy(update={"objective": Distillation()}))
 
-        def forward(batch: Outputs) -> Outputs:
+        def run_pass(raw_batch: Outputs) -> None:
+            batch = to_model_input(raw_batch, self.device)
             with autocast(self.device, self.recipe.precision):
-                return objective.losses(student, batch | {"labels": batch["samples"] % 400}, teacher)
+                loss = objective.losses(student, batch | {"labels": batch["samples"] % 400}, teacher)["total"]
+            torch.autograd.backward(loss)
+            if not math.isfinite(loss.item()):
+                raise UserError(f"the loss of a batch is {loss.item()}")
 
-        return student, forward
+        if self.device.type == "cpu":
+            small = [replace(self._clips.request(sample), num_frames=8, crop=32) for sample in range(2)]
+            run_pass(self._clips.reader.read(small))
+            return "a small D3D training step runs on the CPU"
 
-    def _time_passes(self, run_pass: Callable[[Outputs, int], object]) -> tuple[float, float]:
-        """Return the clips/s and the TFLOP/s of ``run_pass(batch, step)``, a forward and backward pass of D3D."""
-        size = self.recipe.micro_batch_size or 1
-        steps = itertools.count()
-        # The warm-up call covers all the steps in which a new graph is compared with eager mode.
-        batches = []
-        for first in range(0, size * CHECKED_STEPS, size):
-            batch = self._clips.__getitems__(range(first, first + size))
-            batches.append({name: tensor.pin_memory() for name, tensor in batch.items()})
-
-        def passes() -> None:
-            for batch, step in zip(batches, steps, strict=False):
-                run_pass(to_model_input(batch, self.device), step)
-            torch.cuda.synchronize()
-
-        rate = len(batches) * size * calls_per_second(passes, self.seconds)
+        # The paper's micro-batch needs about 1.3 GiB per clip, which a small GPU does not have.
+        free_bytes, _ = torch.cuda.mem_get_info(self.device)
+        size = max(1, min(self.recipe.micro_batch_size or 1, free_bytes // (2 * 2**30)))
+        pinned = {name: tensor.pin_memory() for name, tensor in self._clips.__getitems__(range(size)).items()}
+        rate = size * calls_per_second(lambda: run_pass(pinned), self.seconds)
 
         model = self.spec.model
         clip = (self.recipe.sampling.num_frames, self.recipe.sampling.crop)
         rgb, flow = (count(model.name, *clip, in_channels=channels, options=model.options).gmacs for channels in (3, 2))
-        return rate, 2e-3 * (3 * rgb + flow) * rate
-
-    def training(self) -> str:
-        """Time D3D's forward and backward pass in eager mode. On a CPU, only run a small one."""
-        _, forward = self._distillation
-        losses = []
-
-        def run_pass(batch: Outputs, _step: int) -> None:
-            loss = forward(batch)["total"]
-            torch.autograd.backward(loss)
-            losses.append(loss.detach())
-
-        if self.device.type == "cpu":
-            small = [replace(self._clips.request(sample), num_frames=8, crop=32) for sample in range(2)]
-            run_pass(to_model_input(self._clips.reader.read(small), self.device), 0)
-            finding = "a small D3D training step runs on the CPU"
-        else:
-            rate, teraflops = self._time_passes(run_pass)
-            self.rates["gpu_teraflops"] = teraflops
-            finding = f"in eager mode, D3D trains at {rate:,.0f} clips/s per GPU ({teraflops:.0f} TFLOP/s)"
-        if not math.isfinite(losses[-1].item()):
-            raise UserError(f"the loss of a batch is {losses[-1].item()}")
-        return finding
-
-    def cuda_graph(self) -> str:
-        """Compare the losses, gradients and speed of a CUDA graph with eager mode, and recommend the faster one."""
-        if "gpu_teraflops" not in self.rates:
-            raise SkippedError("it needs a GPU that can train in eager mode")
-        is_enabled = self.config.hardware.cuda_graph
-        eager_teraflops = self.rates["gpu_teraflops"]
-
-        graphed = GraphedPass(*self._distillation)
-        try:
-            rate, teraflops = self._time_passes(lambda batch, step: graphed(batch, 1.0, step, step))
-        except GraphError as error:
-            # The trainer would fall back to eager mode too.
-            self.rates["graph_teraflops"] = eager_teraflops
-            message = f"a CUDA graph cannot be used here: {error}. {graph_advice(0.0, is_enabled)}"
-            raise (UserError(message) if is_enabled else SkippedError(message)) from error
-
-        self.rates["graph_teraflops"] = teraflops
-        speedup = teraflops / eager_teraflops
-        return (
-            f"a CUDA graph matches eager mode, and is {speedup:.2f} times as fast ({rate:,.0f} clips/s). "
-            f"{graph_advice(speedup, is_enabled)}"
-        )
+        teraflops = self.rates["gpu_teraflops"] = 2e-3 * (3 * rgb + flow) * rate
+        return f"D3D trains at {rate:,.0f} clips/s per GPU ({teraflops:.0f} TFLOP/s)"
 
     def nccl(self) -> str:
         """Check that the GPUs of this machine can communicate, with one process each, as in training."""

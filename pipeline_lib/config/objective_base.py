@@ -35,8 +35,6 @@ class ObjectiveSettings(Section):
     """Whether the model starts as a copy of its teacher, except for the tensors whose shapes differ."""
     needs_flow: ClassVar[bool] = False
     """Whether the motion used by the loss must be optical flow."""
-    is_capturable: ClassVar[bool] = False
-    """Whether a CUDA graph can replay its pass: the same operators in every step, and no state in Python."""
     modalities: ClassVar[tuple[str, ...]] = ("rgb", "flow")
     """Supported input modalities."""
     unsuited: ClassVar[dict[str, str]] = {}

@@ -71,7 +71,6 @@ class Classification(LabelLoss):
 
     name: Literal["classification"] = "classification"
     module: ClassVar[str] = "pipeline_lib.objectives.classification"
-    is_capturable: ClassVar[bool] = True
     modalities: ClassVar[tuple[str, ...]] = ("rgb", "flow", "rgb+flow")
     freeze_backbone: bool = False
     """Linear probing: freeze the backbone in eval mode and train only the classifier."""
@@ -105,7 +104,6 @@ class Distillation(LabelLoss):
 
     name: Literal["distillation"] = "distillation"
     module: ClassVar[str] = "pipeline_lib.objectives.distillation"
-    is_capturable: ClassVar[bool] = True
     needs_teacher: ClassVar[bool] = True
     resamples_for_teacher: ClassVar[bool] = True
     endpoint: str = "logits"
@@ -174,7 +172,6 @@ class StemDistillation(ObjectiveSettings):
     name: Literal["stem_distillation"] = "stem_distillation"
     module: ClassVar[str] = "pipeline_lib.objectives.stem_distillation"
     task: ClassVar[None] = None
-    is_capturable: ClassVar[bool] = True
     needs_teacher: ClassVar[bool] = True
     copies_teacher: ClassVar[bool] = True
     modalities: ClassVar[tuple[str, ...]] = ("rgb",)
@@ -193,7 +190,6 @@ class FlowRegression(ObjectiveSettings):
 
     name: Literal["flow_regression"] = "flow_regression"
     module: ClassVar[str] = "pipeline_lib.objectives.flow_regression"
-    is_capturable: ClassVar[bool] = True
     reads_motion: ClassVar[bool] = True
     needs_flow: ClassVar[bool] = True
     unsuited: ClassVar[dict[str, str]] = {

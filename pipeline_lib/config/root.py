@@ -56,12 +56,7 @@ class Hardware(Section):
     collective_timeout_minutes: float = Field(default=30.0, gt=0, le=1e6, exclude_if=lambda minutes: minutes == 30)
     """How long a rank waits for the others before the training fails. Copying to ``local_disk`` does not count."""
     compile: bool = False
-    """Compile the model with torch.compile. On a GPU this pays off after a few thousand steps."""
-    cuda_graph: bool = False
-    """On a GPU, replay each forward and backward pass from a CUDA graph if the objective allows it.
-
-    ``flowdistill doctor`` tells you whether this is faster than eager mode on your machine.
-    """
+    """Compile the model and its teacher with torch.compile. On a GPU this pays off after a few thousand steps."""
     activation_checkpointing: Literal["auto", "always", "never"] = Field(default="auto", exclude=True)
     """Recompute activations in the backward pass: the same weights, much less memory, about a third slower.
 

@@ -1,6 +1,5 @@
 """List the entry modules of each stage's code identity, without importing torch (Snakemake imports this)."""
 
-from pipeline_lib.artifacts.fingerprint import PLUGIN_PREFIX
 from pipeline_lib.config.data import DatasetConfig, Motion
 from pipeline_lib.config.job_specs import TrainingSpec
 from pipeline_lib.config.model_registry import resolve
@@ -63,12 +62,6 @@ def training_modules(spec: TrainingSpec) -> list[str]:
         # Validation selects the best weights.
         modules |= {f"{task_package(task)}.task", f"{task_package(task)}.metrics"}
     return sorted(modules)
-
-
-def is_capturable(spec: TrainingSpec) -> bool:
-    """Return whether the settings allow a CUDA graph. A plug-in may keep state in Python, which a replay would skip."""
-    has_plugins = any(name.startswith(PLUGIN_PREFIX) for name in training_modules(spec))
-    return spec.hardware.cuda_graph and spec.objective.is_capturable and not has_plugins
 
 
 def evaluation_modules(network: str, task: str) -> list[str]:

@@ -266,7 +266,7 @@ class Recipe(Section):
     dropout: ProperFraction = 0.2
     """Dropout probability before the classifier."""
     precision: Literal["float32", "bfloat16"] = "float32"
-    """Autocast dtype on GPU. CPUs and pre-Ampere NVIDIA GPUs always train in float32."""
+    """Autocast dtype on a GPU. GPUs without bfloat16 use float16 with loss scaling, and CPUs always use float32."""
     ema_decay: float | None = Field(default=None, gt=0, lt=1)
     log_every: PositiveInt = 10
     """Logging interval in steps. Each line of metrics.jsonl holds the means over one interval."""

@@ -168,6 +168,10 @@ class Evaluator:
         clips = self.task.clips(index, self.spec.protocol, self.trained.sampling, self.modalities)
         forward = self.trained.computed(forward)
         device = self.trained.device
+        if device.type == "cuda" and training.recipe.steps != 0:
+            # The training has shown that this many clips fit in memory.
+            batch_size = training.recipe.micro_batch_size or training.recipe.global_batch_size
+            clips.clips_per_pass = min(clips.clips_per_pass, batch_size)
 
         with Progress(f"{title} {training.experiment}", len(index), "videos", initial=len(done)) as progress:
             for video in video_outputs(clips, forward, device, self.num_workers, lambda row: index.ids[row] in done):

@@ -2,7 +2,7 @@
 
 Layers are converted by changing their class, as ``torch.nn.utils.parametrize`` does, so they keep their tensors, state
 dict keys and, in timm's models, their fused activation. timm's ``freeze_batch_norm_2d`` would drop a key and skip 3D
-layers, and its ``convert_sync_batchnorm`` can neither be undone nor run on a CPU.
+layers, and its ``convert_sync_batchnorm`` would unfreeze frozen layers and cannot be undone for PreciseBN.
 """
 
 from collections.abc import Callable, Iterable
@@ -11,9 +11,7 @@ from functools import cache
 from typing import Any, Self, TypeVar
 
 import torch
-import torch.distributed as dist
-import torch.nn.functional as F
-from torch import Tensor, nn
+from torch import nn
 from torch.nn.modules.batchnorm import _BatchNorm
 
 from pipeline_lib.utils.errors import UserError
@@ -114,91 +112,8 @@ def reestimate(network: nn.Module, forward: Callable[[Batch], None], batches: It
     network.train(was_training)
 
 
-def _reduced_dims(values: Tensor) -> tuple[int, ...]:
-    return (0, *range(2, values.ndim))
-
-
-@torch.no_grad()
-def _global_moments(input: Tensor) -> tuple[Tensor, Tensor, Tensor]:
-    """Return the float32 mean (C,), biased variance (C,) and count (C,) of (B, C, ...) inputs over all ranks."""
-    variance, mean = torch.var_mean(input.float(), _reduced_dims(input), correction=0)
-
-    # In float64, because E[x²] − E[x]² cancels.
-    mean = mean.double()
-    local_count = input.numel() // input.shape[1]
-    sums = local_count * torch.stack([torch.ones_like(mean), mean, variance + mean.square()])
-    dist.all_reduce(sums)
-
-    count = sums[0]
-    mean, mean_square = sums[1:] / count
-    variance = (mean_square - mean.square()).clamp(min=0)
-    return mean.float(), variance.float(), count.float()
-
-
-class _SyncNormalize(torch.autograd.Function):
-    """Normalization by ``_global_moments``, whose backward pass includes the gradient through those moments.
-
-    See Ioffe & Szegedy (2015), section 3. Only the input is saved, where autograd would keep several float32 copies.
-    """
-
-    @staticmethod
-    def forward(
-        ctx: Any, input: Tensor, weight: Tensor, bias: Tensor, mean: Tensor, variance: Tensor, count: Tensor, eps: float
-    ) -> Tensor:
-        ctx.save_for_backward(input, weight, mean, variance, count)
-        ctx.eps = eps
-        return F.batch_norm(input, mean, variance, weight, bias, eps=eps)
-
-    @staticmethod
-    def backward(ctx: Any, grad_output: Tensor) -> tuple[Tensor | None, ...]:
-        input, weight, mean, variance, count = ctx.saved_tensors
-        dims = _reduced_dims(input)
-        normalized = F.batch_norm(input, mean, variance, eps=ctx.eps)
-        grad_weight = normalized.mul_(grad_output).sum(dims, dtype=torch.float32)
-        grad_bias = grad_output.sum(dims, dtype=torch.float32)
-
-        sums = torch.stack([grad_weight, grad_bias])
-        dist.all_reduce(sums)
-
-        # dx = γ / σ · (dy − x̂ · mean(dy · x̂) − mean(dy)). The last two terms are an affine map of x̂.
-        scale = weight * torch.rsqrt(variance + ctx.eps)
-        slope, offset = -scale * sums / count
-        grad_input = F.batch_norm(input, mean, variance, slope, offset, eps=ctx.eps)
-        grad_input.addcmul_(grad_output, scale.view(-1, *[1] * (input.ndim - 2)))
-        return grad_input, grad_weight, grad_bias, None, None, None, None
-
-
-class SyncBatchNorm(nn.SyncBatchNorm):
-    """SyncBatchNorm for CPUs and GPUs, with one all-reduce in each direction and no host synchronization.
-
-    ``nn.SyncBatchNorm`` needs a GPU, and waits for it three times per layer to drop ranks with an empty batch, which
-    ``plan_batches`` rules out.
-    """
-
-    def forward(self, input: Tensor) -> Tensor:
-        """Normalize an input of shape (B, C, ...)."""
-        if not self.training:
-            return super().forward(input)
-
-        mean, variance, count = _global_moments(input)
-        if self.track_running_stats:
-            self._update_running_stats(mean, variance * count / (count - 1))
-
-        weight = torch.ones_like(mean) if self.weight is None else self.weight
-        bias = torch.zeros_like(mean) if self.bias is None else self.bias
-        normalize: Callable[..., Tensor] = _SyncNormalize.apply
-        return normalize(input, weight, bias, mean, variance, count, self.eps)
-
-    def _update_running_stats(self, mean: Tensor, variance: Tensor) -> None:
-        assert self.running_mean is not None and self.running_var is not None and self.num_batches_tracked is not None
-        self.num_batches_tracked.add_(1)
-        momentum = 1.0 / float(self.num_batches_tracked) if self.momentum is None else self.momentum
-        self.running_mean.lerp_(mean, momentum)
-        self.running_var.lerp_(variance, momentum)
-
-
 def synchronize(network: nn.Module) -> int:
-    """Make all unfrozen BatchNorm layers normalize over all ranks, and return their number.
+    """Convert all unfrozen BatchNorm layers to PyTorch's or timm's SyncBatchNorm, and return their number.
 
     Raises:
         UserError: If a layer has a ``forward`` of its own, which the conversion would lose.
@@ -214,12 +129,12 @@ def synchronize(network: nn.Module) -> int:
 
 def _sync_class(norm: _BatchNorm) -> Any:
     if type(norm).forward in (_BatchNorm.forward, nn.SyncBatchNorm.forward):
-        return SyncBatchNorm
+        return nn.SyncBatchNorm
     # Imported here, because timm takes seconds to load.
     from timm.layers.norm_act import BatchNormAct2d, SyncBatchNormAct
 
     if type(norm).forward is BatchNormAct2d.forward:
-        return _combined_class(SyncBatchNormAct, SyncBatchNorm)
+        return SyncBatchNormAct
     raise UserError(
         f"recipe.sync_bn: {type(norm).__name__} has a forward method of its own and cannot be synchronized. Use "
         "torch's or timm's BatchNorm layers, or set sync_bn: false."

@@ -28,18 +28,20 @@ def to_device(module: Module, device: torch.device) -> Module:
     return module
 
 
-def supports_bfloat16(device: torch.device) -> bool:
-    """Return whether a device runs bfloat16 natively, which CPUs and pre-Ampere NVIDIA GPUs do not.
+def autocast_dtype(device: torch.device, precision: str) -> torch.dtype:
+    """Return the dtype in which a device computes a recipe's ``precision``.
 
-    cuDNN has no bfloat16 convolutions for those GPUs, and torch's native ones are many times slower.
+    CPUs always use float32. Pre-Ampere NVIDIA GPUs use float16 in place of bfloat16, which they can only emulate.
     """
-    return device.type == "cuda" and torch.cuda.is_bf16_supported(including_emulation=False)
+    if device.type != "cuda" or precision == "float32":
+        return torch.float32
+    return torch.bfloat16 if torch.cuda.is_bf16_supported(including_emulation=False) else torch.float16
 
 
 def autocast(device: torch.device, precision: str) -> torch.autocast:
-    """Return an autocast context for ``precision``, falling back to float32 without native bfloat16 support."""
-    enabled = precision == "bfloat16" and supports_bfloat16(device)
-    return torch.autocast(device.type, dtype=torch.bfloat16, enabled=enabled)
+    """Return the autocast context for a recipe's ``precision`` on a device."""
+    dtype = autocast_dtype(device, precision)
+    return torch.autocast(device.type, dtype=dtype, enabled=dtype != torch.float32)
 
 
 def build_network(model: ModelConfig, num_classes: int, modality: str, dropout: float = 0.0) -> VideoNetwork:

@@ -22,7 +22,6 @@ from pipeline_lib.config.motions import METHODS
 from pipeline_lib.config.proposals import PersonDetector, TorchvisionDetector
 from pipeline_lib.config.registry import streams
 from pipeline_lib.config.root import Hardware
-from pipeline_lib.config.stage_modules import is_capturable
 from pipeline_lib.datasets.annotation_files import annotation_paths, read_listing
 from pipeline_lib.datasets.matching import apply_filter
 from pipeline_lib.datasets.schema import all_keyframes
@@ -58,18 +57,16 @@ class Speeds:
         gpu_teraflops: Achieved training TFLOP/s of one GPU in eager mode (1 MAC = 2 FLOPs).
         gpu_pairs: TV-L1 throughput of one GPU, in 340×256 frame pairs per second.
         core_frames: RGB or flow frames that one loader worker decodes per second.
-        graph_teraflops: Achieved training TFLOP/s with ``hardware.cuda_graph``. None means the same as in eager mode.
     """
 
     gpu_teraflops: float
     gpu_pairs: float
     core_frames: float = math.inf
-    graph_teraflops: float | None = None
 
 
 GPU_RANGE = (
-    Speeds(55.0, 1400.0, core_frames=3600.0, graph_teraflops=80.0),
-    Speeds(30.0, 360.0, core_frames=1500.0, graph_teraflops=30.0),
+    Speeds(55.0, 1400.0, core_frames=3600.0),
+    Speeds(30.0, 360.0, core_frames=1500.0),
 )
 """An optimistic and a pessimistic throughput. The GPU figures come from a roofline model and were not measured.
 
@@ -364,9 +361,6 @@ def _training(plan: Plan, replicate: Replicate, num_replicates: int, speeds: Spe
     num_rgb_frames = has_rgb * recipe.sampling.num_frames * (2 if recipe.sampling.frame_offset else 1)
     frames = clips * (num_rgb_frames + replicate.reads_motion * recipe.sampling.num_frames)
     stage.cpu_hours = frames / (speeds.core_frames if speeds else TRAINED_FRAMES_PER_CORE) / 3600
-    if speeds and speeds.graph_teraflops and is_capturable(replicate.training):
-        speeds = replace(speeds, gpu_teraflops=speeds.graph_teraflops)
-        stage.basis += ", CUDA graph"
     return _with_hours(stage, gmacs * clips, speeds)
 
 

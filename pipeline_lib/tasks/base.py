@@ -15,11 +15,13 @@ from torch import nn
 
 from pipeline_lib.artifacts.provenance import Record
 from pipeline_lib.loading.batches import input_clip, to_model_input
-from pipeline_lib.loading.eval_clips import ProtocolClips
+from pipeline_lib.loading.dataset import Batch
+from pipeline_lib.loading.eval_clips import ClipId, ProtocolClips
 from pipeline_lib.loading.index import ClipIndex
 from pipeline_lib.loading.sampling import ClipRequest
 from pipeline_lib.models.base import pooled
 from pipeline_lib.tasks.files import PartialPredictions, overflow_error, task_module
+from pipeline_lib.utils.errors import gpu_is_full
 
 Forward = Callable[[dict[str, torch.Tensor]], Any]
 """Maps a batch from ``to_model_input`` to a sequence or tensor with one output per clip, on the CPU."""
@@ -32,6 +34,24 @@ class VideoOutputs(NamedTuple):
     requests: list[ClipRequest]
     num_crops: int
     outputs: list[Any]
+
+
+def _forward_within_memory(
+    clips: ProtocolClips, clip_ids: list[ClipId], batch: Batch, forward: Forward, device: torch.device
+) -> list[Any]:
+    """Return one output per clip. If the GPU runs out of memory, compute each half of the batch separately."""
+    try:
+        return list(forward(to_model_input(batch, device)))
+    except RuntimeError as error:
+        if len(clip_ids) == 1 or not gpu_is_full(error):
+            raise
+
+    # Retry outside the handler, because the traceback holds the activations. Boxes cannot be sliced, so read again.
+    middle = len(clip_ids) // 2
+    outputs = []
+    for half in (clip_ids[:middle], clip_ids[middle:]):
+        outputs += _forward_within_memory(clips, half, clips.__getitems__(half), forward, device)
+    return outputs
 
 
 def video_outputs(
@@ -53,7 +73,7 @@ def video_outputs(
     pending: dict[int, dict[int, Any]] = {}
     for keys, loaded in clips.loader(num_workers, device, is_done):
         for computed, batch in clips.passes(keys, loaded):
-            outputs = forward(to_model_input(batch, device))
+            outputs = _forward_within_memory(clips, computed, batch, forward, device)
             for (row, clip), output in zip(computed, outputs, strict=True):
                 pending.setdefault(row, {})[clip] = output
         for row in dict.fromkeys(row for row, _ in keys):

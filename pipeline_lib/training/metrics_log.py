@@ -18,7 +18,7 @@ from pipeline_lib.config.training import Recipe
 from pipeline_lib.tracking.runs import RunLogger
 from pipeline_lib.utils.platforms import peak_memory_bytes
 
-PHASES = ("data", "forward", "backward", "graph", "optimizer", "communication", "checkpoint", "validation")
+PHASES = ("data", "forward", "backward", "optimizer", "communication", "checkpoint", "validation")
 
 
 def cpu_seconds() -> float:
@@ -35,7 +35,7 @@ class PhaseTimes:
     """Cumulative seconds per training phase.
 
     On a GPU, the phases of a step are timed with CUDA events that are read once they complete, so timing never blocks.
-    ``data``, and all phases on CPU, use wall-clock time. ``graph`` is both passes, replayed from a CUDA graph.
+    ``data``, and all phases on CPU, use wall-clock time. ``backward`` includes DDP's gradient reduction.
     """
 
     def __init__(self, device: torch.device) -> None:

@@ -41,13 +41,13 @@ from pipeline_lib.config.job_specs import TrainingSpec
 from pipeline_lib.config.models import backbone_files
 from pipeline_lib.config.registry import streams
 from pipeline_lib.config.root import Hardware
-from pipeline_lib.config.stage_modules import is_capturable, training_modules
+from pipeline_lib.config.stage_modules import training_modules
 from pipeline_lib.loading.batches import input_clip, to_model_input
 from pipeline_lib.loading.index import ClipIndex
 from pipeline_lib.loading.sampling import INITIALIZATION, generator
 from pipeline_lib.models import batch_norm
 from pipeline_lib.models.base import LOGITS, TwoStreams, VideoNetwork
-from pipeline_lib.models.build import autocast, build_network, load_network, supports_bfloat16, to_device
+from pipeline_lib.models.build import autocast, autocast_dtype, build_network, load_network, to_device
 from pipeline_lib.models.initialize import initialize, match_classes, same_classes, summarize_keys
 from pipeline_lib.models.io import load_weights, save_weights
 from pipeline_lib.objectives.base import Outputs, TrainingObjective, TrainModule
@@ -55,7 +55,6 @@ from pipeline_lib.tasks.base import load_task
 from pipeline_lib.tracking.runs import RunLogger
 from pipeline_lib.training.checkpoints import EXIT_INTERRUPTED, CheckpointPolicy, Checkpoints
 from pipeline_lib.training.collapse import CollapseMonitor, ignores_input
-from pipeline_lib.training.cuda_graphs import trial_pass
 from pipeline_lib.training.inputs import (
     BatchPlan,
     MicroBatches,
@@ -79,8 +78,8 @@ logger = logging.getLogger(__name__)
 
 # GPU memory headroom for fragmentation and for batches with more boxes than the dry run.
 _SPARE_FRACTION = 0.05
-# Per trainable parameter: the gradient, up to two optimizer moments, and the EMA.
-_STATE_COPIES = 4
+# Per trainable parameter: the gradient, DDP's bucket, up to two optimizer moments, and the EMA.
+_STATE_COPIES = 5
 _TEACHER_CHECK_CLIPS = 4
 _CALIBRATION_CLIPS = 32
 # A shorter training only tests that the workflow runs, so a useless teacher must not stop it.
@@ -143,20 +142,24 @@ def fits(module: nn.Module, total_loss: Callable[[], torch.Tensor], spare_bytes:
     """Return True if a forward and backward pass leaves memory for gradients, optimizer state and EMA.
 
     Args:
-        module: The model. Its gradients and buffers are restored afterwards.
+        module: The model. Afterwards, its gradients are cleared and its buffers are restored.
         total_loss: Computes the scalar loss of one micro-batch.
         spare_bytes: Further memory that must stay free.
         device: The model's device.
     """
     state_bytes = _STATE_COPIES * sum(weight.nbytes for weight in module.parameters() if weight.requires_grad)
+    buffers = [(buffer, buffer.clone()) for buffer in module.buffers()]
     try:
-        with trial_pass(module):
-            _reserved = torch.empty(state_bytes + spare_bytes, dtype=torch.uint8, device=device)
-            torch.autograd.backward(total_loss())
+        _reserved = torch.empty(state_bytes + spare_bytes, dtype=torch.uint8, device=device)
+        torch.autograd.backward(total_loss())
     except RuntimeError as error:
         if not gpu_is_full(error):
             raise
         return False
+    finally:
+        module.zero_grad()
+        for buffer, saved in buffers:
+            buffer.detach().copy_(saved)
     return True
 
 
@@ -240,14 +243,11 @@ def _pretrained_classes(spec: TrainingSpec, layout: Layout, classes: Sequence[st
 
 
 def _log_precision(precision: str, device: torch.device) -> None:
-    """Say in which precision a GPU trains, and warn if it is not the recipe's."""
+    """Say in which precision a GPU trains."""
     name = torch.cuda.get_device_name(device)
-    if precision == "bfloat16" and not supports_bfloat16(device):
-        logger.warning(
-            f"warning: training in float32, because {name} has no native bfloat16 (it needs Ampere or newer). Expect "
-            "slower steps and about twice the activation memory."
-        )
-    elif precision == "float32" and supports_bfloat16(device):
+    if autocast_dtype(device, precision) == torch.float16:
+        logger.info(f"training in float16 with loss scaling, because {name} has no native bfloat16")
+    elif precision == "float32":
         logger.info(f"training in float32 on {name}; the recipe's `precision: bfloat16` is faster and uses less memory")
     else:
         logger.info(f"training in {precision} on {name}")
@@ -268,6 +268,11 @@ def _build_trainer(
     spec = objective.spec
     recipe = spec.recipe
     output = stage.output.parent
+    if recipe.sync_bn and ranks.world_size > 1 and device.type == "cpu":
+        raise UserError(
+            f"experiment {spec.experiment}: recipe.sync_bn cannot be used with several CPU processes, because "
+            "PyTorch's SyncBatchNorm needs GPUs. Train on GPUs, or in one process, which gives the same statistics."
+        )
     plan = plan_batches(recipe, ranks.world_size, recipe.sync_bn)
     rate = describe_lr(recipe.schedule, recipe.global_batch_size)
     ranks.log(f"{len(index)} videos of {len(index.classes)} classes; {rate}; {plan.describe()}")
@@ -281,7 +286,6 @@ def _build_trainer(
     # Build the model, the teacher and the data loaders.
     module = to_device(_build_module(objective, layout, index.classes, ranks), device)
     teacher = _load_teacher(spec, layout, index.classes, device)
-    losses = partial(objective.losses, teacher=teacher)
     workers = loader_workers(num_workers, device, ranks.local_world_size)
     # Copying shards to `hardware.local_disk` can take hours longer on one node than on another.
     clips = ranks.without_timeout(partial(training_clips, index, objective, spec), device)
@@ -289,17 +293,15 @@ def _build_trainer(
     if teacher is not None:
         check_teacher(teacher, objective, batches, device)
         objective.calibrate(teacher, (to_model_input(clip, device) for clip in batches.first_clips(_CALIBRATION_CLIPS)))
+        if spec.hardware.compile:
+            teacher = cast(nn.Module, torch.compile(teacher))
+    losses = partial(objective.losses, teacher=teacher)
 
-    cuda_graph = device.type == "cuda" and is_capturable(spec)
     if not _keeps_activations(spec, module, losses, batches, device, ranks):
         apply_activation_checkpointing(module)
-        # Comparing a graph with eager mode needs the memory of two passes.
-        cuda_graph = False
     if recipe.sync_bn and ranks.world_size > 1:
         num_synchronized = batch_norm.synchronize(module)
         ranks.log(f"recipe.sync_bn: synchronized {num_synchronized} BatchNorm layers")
-        # With collectives inside a pass, a rank could not compare or fall back on its own.
-        cuda_graph = False
 
     validation = None
     if validation_index is not None:
@@ -320,7 +322,7 @@ def _build_trainer(
     policy = CheckpointPolicy(recipe, checkpoints, writes=ranks.is_main)
     collapse = CollapseMonitor(recipe, objective, index.labels)
 
-    runtime = Runtime(device, ranks, spec.hardware.compile, cuda_graph, signals=[])
+    runtime = Runtime(device, ranks, spec.hardware.compile, signals=[])
     return Trainer(module, losses, batches, index, recipe, spec.seed, runtime, metrics, policy, validation, collapse)
 
 

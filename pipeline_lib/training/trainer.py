@@ -4,11 +4,13 @@ import logging
 import math
 import time
 from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 from typing import Any, NamedTuple, TypeAlias, cast
 
 import torch
 from torch import Tensor, nn
+from torch.nn.parallel import DistributedDataParallel
 
 from pipeline_lib.config.training import Recipe
 from pipeline_lib.loading.batches import to_model_input
@@ -16,11 +18,10 @@ from pipeline_lib.loading.dataset import Batch
 from pipeline_lib.loading.index import ClipIndex
 from pipeline_lib.loading.sampling import DROPOUT, generator
 from pipeline_lib.models import batch_norm
-from pipeline_lib.models.build import autocast
+from pipeline_lib.models.build import autocast, autocast_dtype
 from pipeline_lib.objectives.base import Forward, Outputs, TrainModule
 from pipeline_lib.training.checkpoints import CheckpointPolicy
 from pipeline_lib.training.collapse import CollapseMonitor
-from pipeline_lib.training.cuda_graphs import GraphedPass, GraphError
 from pipeline_lib.training.inputs import MicroBatches, Part
 from pipeline_lib.training.metrics_log import MetricsLog, PhaseTimes, cpu_seconds
 from pipeline_lib.training.optimizers import (
@@ -48,7 +49,6 @@ class Runtime:
     device: torch.device
     ranks: DistContext
     compile: bool
-    cuda_graph: bool
     signals: list[int]
 
 
@@ -56,16 +56,29 @@ class _StepOutcome(NamedTuple):
     """A step's result over all ranks. ``not_finite`` is "loss" or "gradient" if the step must be skipped."""
 
     mean_losses: dict[str, Tensor]
+    grad_norm: Tensor
     not_finite: str | None
     stop: bool
 
 
+class _ModelWithLoss(nn.Module):
+    """A model that returns its losses.
+
+    DDP expects one forward call per backward pass, while an objective may call the model several times.
+    """
+
+    def __init__(self, model: Forward, losses: Losses) -> None:
+        super().__init__()
+        self.model = model
+        self.losses = losses
+
+    def forward(self, batch: Outputs) -> Outputs:
+        return self.losses(self.model, batch)
+
+
 @dataclass(eq=False)
 class Trainer:
-    """Training loop with gradient accumulation, data parallelism, EMA, validation and checkpointing.
-
-    Gradients are summed over the ranks once per step. ``DistributedDataParallel`` would do that in autograd hooks,
-    which do not run when a CUDA graph is replayed.
+    """Training loop with gradient accumulation, DDP, mixed precision, EMA, validation and checkpointing.
 
     All randomness (clip sampling, augmentation and torch's RNG, which is reseeded before each forward pass) is a
     function of (seed, step, micro-batch). Checkpoints therefore need no RNG state, and a resumed run sees the same
@@ -91,14 +104,17 @@ class Trainer:
         recipe = self.recipe
         self.step = 0
         """Number of completed steps."""
-        # A plug-in may initialize its model from a source of randomness that is not seeded.
-        self.runtime.ranks.share(tensor.detach() for tensor in (*module.parameters(), *module.buffers()))
-        self._model: Any = torch.compile(module) if self.runtime.compile else module
-        self._graphed = GraphedPass(module, self._forward) if self.runtime.cuda_graph else None
+        model = torch.compile(module) if self.runtime.compile else module
+        self._model: nn.Module = _ModelWithLoss(model, self.losses)
+        if self.runtime.ranks.world_size > 1:
+            # Layers after the last endpoint that the loss reads get no gradient.
+            self._model = DistributedDataParallel(self._model, find_unused_parameters=True)
 
         self.weights = [parameter for parameter in module.parameters() if parameter.requires_grad]
         self.schedule = scaled(recipe.schedule, recipe.global_batch_size)
         self.optimizer = build_optimizer(module, recipe.optimizer, self.schedule.lr)
+        is_float16 = autocast_dtype(self.runtime.device, recipe.precision) == torch.float16
+        self.scaler = torch.amp.GradScaler(self.runtime.device.type, enabled=is_float16)
         self.average = None if recipe.ema_decay is None else averaged(module, recipe.ema_decay)
         self.skipped = SkippedSteps(module, recipe.max_skipped_steps)
         self.times = PhaseTimes(self.runtime.device)
@@ -126,9 +142,6 @@ class Trainer:
                 self._stop_if_collapsed()
                 if stop and self.step < num_steps:
                     return False
-
-        # PreciseBN may need the graphs' memory.
-        self._graphed = None
         return True
 
     def _stop_if_collapsed(self) -> None:
@@ -161,72 +174,70 @@ class Trainer:
                 value = value.detach().double() * plan.weight(part)
                 sums[name] = sums[name] + value if name in sums else value
 
+        self.scaler.unscale_(self.optimizer)
         with self.times.phase("communication"):
             outcome = self._reduce(sums)
         with self.times.phase("optimizer"):
             if outcome.not_finite is None:
-                self._update(outcome.mean_losses)
+                self._update(outcome.mean_losses, outcome.grad_norm)
+            elif outcome.not_finite == "gradient" and self.scaler.get_scale() > 1:
+                # This is how GradScaler finds its scale, so it does not count toward `max_skipped_steps`.
+                self.runtime.ranks.log(
+                    f"step {self.step} overflowed in float16: skipping it, and halving the loss scale"
+                )
             elif not self.skipped.undo():
                 raise self._not_finite_error(outcome.not_finite, videos)
+            self.scaler.update()
             self.optimizer.zero_grad(set_to_none=True)
         return outcome.stop
 
     def _accumulate(self, batch: Outputs, part: Part) -> Outputs:
         """Add a micro-batch's share of the step's gradients, and return its losses."""
         plan = self.batches.plan
-        seed = int(generator(self.seed, DROPOUT, self.step, part.number).integers(2**62))
-        if self._graphed is not None:
-            try:
-                with self.times.phase("graph"):
-                    return self._graphed(batch, plan.weight(part) / plan.total_weight, seed, self.step)
-            except GraphError as error:
-                logger.warning(f"warning: training without a CUDA graph, which may be slower: {error}")
-            self._graphed = None
-            torch.cuda.empty_cache()
+        # DDP divides the gradients by the world size.
+        weight_per_rank = plan.total_weight / plan.world_size
+        torch.manual_seed(int(generator(self.seed, DROPOUT, self.step, part.number).integers(2**62)))
 
-        torch.manual_seed(seed)
-        with self.times.phase("forward"):
-            losses = self._forward(batch)
-        with self.times.phase("backward"):
-            torch.autograd.backward(losses["total"] * plan.weight(part) / plan.total_weight)
+        with self._gradient_sync(part):
+            with self.times.phase("forward"):
+                losses = self._forward(batch)
+            with self.times.phase("backward"):
+                loss = losses["total"] * plan.weight(part) / weight_per_rank
+                torch.autograd.backward(self.scaler.scale(loss))
         return losses
+
+    def _gradient_sync(self, part: Part) -> AbstractContextManager[None]:
+        """Return a context in which DDP reduces the gradients only if this is the rank's last micro-batch."""
+        is_last = part == self.batches.plan.parts[self.runtime.ranks.rank][-1]
+        if isinstance(self._model, DistributedDataParallel) and not is_last:
+            return self._model.no_sync()
+        return nullcontext()
 
     def _forward(self, batch: Outputs) -> Outputs:
         with autocast(self.runtime.device, self.recipe.precision):
-            return self.losses(self._model, batch)
-
-    def _grad_norm(self) -> Tensor:
-        return nn.utils.get_total_norm([weight.grad for weight in self.weights if weight.grad is not None])
+            return cast(Outputs, self._model(batch))
 
     def _reduce(self, sums: dict[str, torch.Tensor]) -> _StepOutcome:
-        """Sum the losses and gradients over all ranks, and check that they are finite.
-
-        This is a step's only host synchronization.
-        """
-        ranks = self.runtime.ranks
+        """Average the losses over all ranks, and agree on whether to skip the step and whether to stop."""
         names = sorted(sums)
         losses = torch.stack([sums[name] for name in names])
-        gradient_norm = self._grad_norm()
-        flags = torch.tensor([bool(self.runtime.signals), *(weight.grad is None for weight in self.weights)])
-        totals = ranks.sum(torch.cat([losses, gradient_norm.to(losses)[None], flags.to(losses, non_blocking=True)]))
-        values = totals.tolist()
-        norm_sum, num_stops, *num_missing = values[len(names) :]
+        grad_norm = nn.utils.get_total_norm([weight.grad for weight in self.weights if weight.grad is not None])
+        num_signals = losses.new_full((1,), len(self.runtime.signals))
 
-        # As in a single process, the optimizer skips the weights that no micro-batch has used.
-        used = [weight for weight, count in zip(self.weights, num_missing, strict=True) if count < ranks.world_size]
-        ranks.sum_gradients(used)
+        # A single tensor needs only one collective and one host synchronization.
+        totals = self.runtime.ranks.sum(torch.cat([losses, grad_norm.to(losses)[None], num_signals]))
+        *loss_sums, norm_sum, signal_sum = totals.tolist()
 
         means = dict(zip(names, totals[: len(names)] / self.batches.plan.total_weight, strict=True))
         not_finite = None
-        if not all(map(math.isfinite, values[: len(names)])):
+        if not all(map(math.isfinite, loss_sums)):
             not_finite = "loss"
         elif not math.isfinite(norm_sum):
             not_finite = "gradient"
-        return _StepOutcome(means, not_finite, stop=num_stops > 0)
+        return _StepOutcome(means, grad_norm, not_finite, stop=signal_sum > 0)
 
-    def _update(self, means: dict[str, torch.Tensor]) -> None:
+    def _update(self, means: dict[str, torch.Tensor], grad_norm: Tensor) -> None:
         """Clip gradients, step the optimizer, run the objective's hook, update the EMA and log the losses."""
-        grad_norm = self._grad_norm()
         if self.recipe.optimizer.max_grad_norm is not None:
             nn.utils.clip_grads_with_norm_(self.weights, self.recipe.optimizer.max_grad_norm, grad_norm)
         self.optimizer.step()
@@ -241,11 +252,12 @@ class Trainer:
 
     def _not_finite_error(self, quantity: str, videos: list[torch.Tensor]) -> UserError:
         ids = ", ".join(self.index.ids[row] for row in torch.cat(videos).tolist())
+        float16_advice = " If the model overflows in float16, set recipe.precision: float32."
         return UserError(
             f"the {quantity} is not finite at step {self.step} (recipe.max_skipped_steps: {self.skipped.allowed}). "
             f"Clips of the step are from {ids}. Last good checkpoint: {self.policy.checkpoints.last_path or 'none'}. "
             f"{divergence_advice(self.recipe)}, or inspect those videos. With a higher max_skipped_steps, training "
-            "resumes from that checkpoint."
+            f"resumes from that checkpoint.{float16_advice if self.scaler.is_enabled() else ''}"
         )
 
     def _validate(self) -> bool:
@@ -275,6 +287,7 @@ class Trainer:
         return {
             "module": self.module.state_dict(),
             "optimizer": self.optimizer.state_dict(),
+            "scaler": self.scaler.state_dict(),
             "average": None if self.average is None else self.average.state_dict(),
             "metrics": self.metrics.state(),
             "collapse": self.collapse.state(),
@@ -300,6 +313,9 @@ class Trainer:
         self.step, state = checkpoint
         self._load_weights(state)
         self.optimizer.load_state_dict(state["optimizer"])
+        # The state is empty if the checkpoint comes from a device that did not train in float16.
+        if state.get("scaler"):
+            self.scaler.load_state_dict(state["scaler"])
         self.metrics.restore(state["metrics"])
         self.policy.restore(state["saving"])
         if "collapse" in state:
@@ -357,6 +373,7 @@ class Trainer:
 
         def forward(batch: Batch) -> None:
             torch.manual_seed(0)
-            self.losses(module, to_model_input(batch, self.runtime.device))
+            with autocast(self.runtime.device, self.recipe.precision):
+                self.losses(module, to_model_input(batch, self.runtime.device))
 
         batch_norm.reestimate(module, forward, batches)

@@ -3,7 +3,7 @@
 import logging
 import os
 import pickle
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -49,22 +49,6 @@ class DistContext:
         if self.world_size > 1:
             dist.all_reduce(values)
         return values
-
-    def sum_gradients(self, weights: Sequence[torch.Tensor]) -> None:
-        """Sum the weights' gradients across ranks in one all-reduce. A missing gradient counts as zero.
-
-        Gloo's order of summation depends only on the position in the buffer, so a resumed run rounds in the same way.
-        """
-        if self.world_size == 1:
-            return
-        gradients = []
-        for weight in weights:
-            if weight.grad is None:
-                weight.grad = torch.zeros_like(weight)
-            # A view in memory order, because `flatten` would copy a channels-last kernel.
-            gradients.append(weight.grad.as_strided((weight.numel(),), (1,)))
-        sizes = [len(flat) for flat in gradients]
-        torch._foreach_copy_(gradients, torch.split(self.sum(torch.cat(gradients)), sizes))
 
     def gather_rows(self, values: torch.Tensor, rows: torch.Tensor, num_rows: int) -> torch.Tensor:
         """Assemble a tensor whose rows are spread over the ranks, in one collective and without host synchronization.

@@ -1,14 +1,13 @@
 """Compare the CUDA code paths on a simulated GPU with the CPU. ``on_gpus`` runs a function in each rank."""
 
-import importlib
 import json
-import logging
 import os
 import shutil
 import signal
 import subprocess
 import sys
 import time
+from functools import partial
 from pathlib import Path
 
 import forkserver
@@ -39,7 +38,6 @@ from pipeline_lib.orchestration.plan import load_plan
 from pipeline_lib.training.inputs import plan_batches
 from pipeline_lib.training.train import train
 from pipeline_lib.training.trainer import Trainer
-from pipeline_lib.utils.distributed import DistContext
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.video.shards import Shard
 
@@ -86,8 +84,7 @@ def specified(packed: PackedSet, objective: str = "classification", **recipe) ->
 
 
 def on_cuda(spec: TrainingSpec, **hardware) -> TrainingSpec:
-    """Move a training to the GPU. It uses a CUDA graph unless a test says otherwise, which runs both code paths."""
-    hardware = {"device": "cuda", "cuda_graph": True} | hardware
+    hardware = {"device": "cuda"} | hardware
     return spec.model_copy(update={"hardware": spec.hardware.model_copy(update=hardware)})
 
 
@@ -103,9 +100,8 @@ def assert_same_training(actual: Path, expected: Path, tolerance: float) -> None
 
 
 def training(spec: TrainingSpec, root: Path, output: Path, plant=None) -> dict:
-    """Train in a rank, and return the driver's counters, the warnings and the output dtypes of the convolutions."""
-    warnings, dtypes = [], set()
-    logging.getLogger("pipeline_lib.training.trainer").addFilter(lambda record: warnings.append(record.getMessage()))
+    """Train in a rank, and return the driver's counters and the output dtypes of the convolutions."""
+    dtypes = set()
     torch.nn.modules.module.register_module_forward_hook(
         lambda module, _, output: (
             dtypes.add(output.dtype) if isinstance(module, torch.nn.Conv2d | torch.nn.Conv3d) else None
@@ -114,10 +110,7 @@ def training(spec: TrainingSpec, root: Path, output: Path, plant=None) -> dict:
     if plant is not None:
         plant()
     train(spec, root, output, 0)
-    return counters() | {"warnings": warnings, "dtypes": dtypes}
-
-
-EAGER = ("modist", "flow_histograms", "detection", "joint_detection")
+    return counters() | {"dtypes": dtypes}
 
 
 def skip_teacher_check() -> None:
@@ -125,42 +118,11 @@ def skip_teacher_check() -> None:
     sys.modules[train.__module__].check_teacher = lambda *_: None
 
 
-def test_distillation_is_captured_on_two_gpus(packed, tmp_path):
+def test_distillation_runs_on_two_gpus(packed, tmp_path):
     spec = on_cuda(specified(packed, "distillation", steps=1))
-    results = on_gpus(training, spec, packed.root, tmp_path, skip_teacher_check, world_size=2, values=False)
+    results = on_gpus(training, spec, packed.root, tmp_path, skip_teacher_check, world_size=2)
     for rank, result in enumerate(results):
         assert result["devices_used"] == 1 << rank and result["dtypes"] == {torch.bfloat16}
-        assert result["captures"] == 1 and not result["warnings"]
-
-
-@pytest.mark.slow
-def test_training_is_eager_by_default(packed, tmp_path):
-    spec = specified(packed, steps=1)
-    spec = on_cuda(spec, cuda_graph=spec.hardware.cuda_graph)
-    (result,) = on_gpus(training, spec, packed.root, tmp_path, values=False)
-    assert result["captures"] == 0
-
-
-def logged_precision(*arguments) -> tuple[list[tuple[int, str]], set[torch.dtype]]:
-    records = []
-    logging.getLogger(train.__module__).setLevel(logging.INFO)
-    logging.getLogger(train.__module__).addFilter(records.append)
-    dtypes = training(*arguments)["dtypes"]
-    return [(record.levelno, record.getMessage()) for record in records if "float32" in record.getMessage()], dtypes
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    ("major", "precision", "levels"),
-    [("9", "bfloat16", []), ("9", "float32", [logging.INFO]), ("7", "bfloat16", [logging.WARNING])],
-)
-def test_training_in_float32_on_a_gpu_is_logged(major, precision, levels, packed, tmp_path):
-    spec = on_cuda(specified(packed, steps=1, precision=precision))
-    ((messages, dtypes),) = on_gpus(
-        logged_precision, spec, packed.root, tmp_path, values=False, SIMULATED_GPU_MAJOR=major
-    )
-    assert [level for level, _ in messages] == levels
-    assert dtypes == {torch.float32 if levels else torch.bfloat16}
 
 
 @pytest.mark.slow
@@ -177,21 +139,18 @@ def test_an_objective_trains_in_bfloat16_as_on_the_cpu(objective, world_size, pa
     assert losses(tmp_path / "gpu") == pytest.approx(losses(tmp_path / "cpu"), rel=0.05)
     for rank, result in enumerate(ranks):
         assert result["devices_used"] == 1 << rank and torch.bfloat16 in result["dtypes"]
-        assert result["captures"] == (objective not in EAGER) and not result["warnings"]
 
 
-# The graph
+# Accumulation and resuming
 
-# Groups of 2, 2 and 1 clips need two graphs.
 UNEVEN = {"steps": 5, "global_batch_size": 5, "micro_batch_size": 2, "dropout": 0.5, "precision": "float32"}
 UNEVEN |= {"val_every": 2, "ema_decay": 0.5, "sampling": SAMPLING | {"num_frames": 4}}
 
 
 @pytest.fixture(scope="module")
-def eager(packed, tmp_path_factory) -> Path:
-    folder = tmp_path_factory.mktemp("eager")
-    (result,) = on_gpus(training, on_cuda(specified(packed, **UNEVEN), cuda_graph=False), packed.root, folder)
-    assert result["captures"] == 0
+def uninterrupted(packed, tmp_path_factory) -> Path:
+    folder = tmp_path_factory.mktemp("uninterrupted")
+    on_gpus(training, on_cuda(specified(packed, **UNEVEN)), packed.root, folder)
     return folder
 
 
@@ -206,125 +165,135 @@ def stop_after_two_steps() -> None:
 
 
 @pytest.mark.slow
-def test_cuda_graphs_preserve_accumulation_dropout_and_resuming_on_more_gpus(packed, eager, tmp_path):
+def test_training_with_accumulation_and_dropout_resumes_on_more_gpus(packed, uninterrupted, tmp_path):
     spec = on_cuda(specified(packed, **UNEVEN))
-    (result,) = on_gpus(training, spec, packed.root, tmp_path / "whole")
-    assert result["captures"] == 2 and result["replays"] == 5 * 3 + 2 * 3 and not result["warnings"]
-    assert_same_training(tmp_path / "whole", eager, 1e-4)
     on_gpus(training, spec, packed.root, tmp_path / "resumed", stop_after_two_steps)
     assert not (tmp_path / "resumed" / "weights.safetensors").exists()
     on_gpus(training, spec, packed.root, tmp_path / "resumed", world_size=2)
-    assert losses(tmp_path / "resumed") == pytest.approx(losses(eager), rel=1e-4)
+    assert losses(tmp_path / "resumed") == pytest.approx(losses(uninterrupted), rel=1e-4)
 
 
 @pytest.mark.slow
-def test_activation_checkpointing_is_eager_and_gives_the_same_weights(packed, eager, tmp_path):
+def test_activation_checkpointing_gives_the_same_weights(packed, uninterrupted, tmp_path):
     spec = on_cuda(specified(packed, **UNEVEN), activation_checkpointing="always")
-    (result,) = on_gpus(training, spec, packed.root, tmp_path)
-    assert result["captures"] == 0
-    assert_same_training(tmp_path, eager, 1e-4)
+    on_gpus(training, spec, packed.root, tmp_path)
+    assert_same_training(tmp_path, uninterrupted, 1e-4)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("objective", "world_size"), [("modist", 2), ("modist", 3), ("classification", 2)])
+def test_synchronized_batch_norm_on_uneven_gpus_equals_one_cpu(objective, world_size, packed, tmp_path):
+    recipe = RECIPE | {"global_batch_size": 7, "precision": "float32", "sync_bn": True}
+    if objective == "modist":
+        spec = tiny_modist(packed, recipe=recipe, objective={"projection_norm": True, "losses": ["visual"]})
+    else:
+        # The BatchNorm layers of this S3D-G have a bias but no trainable scale.
+        recipe |= {"steps": 1, "precise_bn_batches": 1, "sampling": SAMPLING | {"num_frames": 8}}
+        spec = tiny_training(packed, recipe=recipe)
+    train(spec, packed.root, tmp_path / "cpu", 0)
+    on_gpus(training, on_cuda(spec), packed.root, tmp_path / "gpu", world_size=world_size)
+    assert_same_training(tmp_path / "gpu", tmp_path / "cpu", 1e-3)
+
+
+# float16
+
+TURING = {"SIMULATED_GPU_MAJOR": "7"}
+
+
+def start_with_scale(scale: float) -> None:
+    torch.amp.GradScaler = partial(torch.amp.GradScaler, init_scale=scale)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("objective", BUILTIN_OBJECTIVES)
+def test_an_objective_trains_in_float16_as_on_the_cpu(objective, packed, boxes, tmp_path):
+    data = boxes if objective.endswith("detection") else packed
+    spec = specified(data, objective)
+    train(spec, data.root, tmp_path / "cpu", 0)
+    (result,) = on_gpus(training, on_cuda(spec), data.root, tmp_path / "gpu", partial(start_with_scale, 64), **TURING)
+    assert torch.float16 in result["dtypes"]
+    assert losses(tmp_path / "gpu") == pytest.approx(losses(tmp_path / "cpu"), rel=0.05)
+    actual, expected = (pd.read_json(tmp_path / name / "metrics.jsonl", lines=True) for name in ("gpu", "cpu"))
+    assert actual["grad_norm"][0] == pytest.approx(expected["grad_norm"][0], rel=0.2)
+
+
+@pytest.mark.slow
+def test_overflows_are_skipped_and_the_loss_scale_survives_resuming(packed, tmp_path):
+    spec = on_cuda(specified(packed, steps=7))
+    on_gpus(training, spec, packed.root, tmp_path / "whole", world_size=2, **TURING)
+    assert 0 < len(losses(tmp_path / "whole")) < 7
+    on_gpus(training, spec, packed.root, tmp_path / "resumed", stop_after_two_steps, world_size=2, **TURING)
+    on_gpus(training, spec, packed.root, tmp_path / "resumed", world_size=2, **TURING)
+    assert_same_training(tmp_path / "resumed", tmp_path / "whole", 1e-6)
+
+
+def poison_gradients() -> None:
+    start_with_scale(2)
+    cross_entropy = classification.cross_entropy
+    classification.cross_entropy = lambda *arguments: (0 * cross_entropy(*arguments)).sqrt()
+
+
+def test_a_gradient_that_no_loss_scale_makes_finite_stops_the_training(packed, tmp_path):
+    with pytest.raises(UserError, match=r"gradient.*step 1.*float32"):
+        on_gpus(training, on_cuda(specified(packed)), packed.root, tmp_path, poison_gradients, **TURING)
+
+
+# The cost of a step
+
+
+def profile_last_step(spec: TrainingSpec, root: Path, output: Path) -> dict[str, float]:
+    """Train in a rank, and return the driver calls of the last step and the peak memory."""
+    calls = {}
+    train_step = Trainer._train_step
+
+    def counted(self, *arguments):
+        before = counters()
+        stop = train_step(self, *arguments)
+        calls.update({name: count - before[name] for name, count in counters().items()})
+        return stop
+
+    Trainer._train_step = counted
+    train(spec, root, output, 0)
+    return calls | {"gib": torch.cuda.max_memory_reserved() / 2**30}
+
+
+def on_packed_set(spec: TrainingSpec, packed: PackedSet) -> TrainingSpec:
+    """Keep an experiment's model, clips and micro-batch, but train on ``packed`` for two steps of two passes."""
+    # With SyncBatchNorm, take the share of one GPU out of 32.
+    size = plan_batches(spec.recipe, 32, spec.recipe.sync_bn).micro_batch
+    recipe = {"steps": 2, "epochs": None, "micro_batch_size": size, "global_batch_size": 2 * size, "val_every": 0}
+    changes = {"dataset": packed.name, "frame_format": "short36", "num_shards": packed.num_shards}
+    changes |= {"motion": "exact", "motion_kind": Motion(method="tvl1"), "init_from": "random"}
+    return on_cuda(spec.model_copy(update=changes | {"recipe": spec.recipe.model_copy(update=recipe)}))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("experiment", "gib"), [("d3d_k400", 8), ("r2plus1d_34_rgb_k400", 27), ("modist_k400", 11)])
+def test_a_step_at_paper_scale_synchronizes_once(experiment, gib, repository, packed, tmp_path):
+    spec = load_plan(repository).replicate(experiment).training
+    if spec.teacher is not None:
+        folder = packed.layout.experiment(spec.teacher.experiment, "1", "0")
+        on_gpus(train, on_packed_set(spec.teacher, packed), packed.root, folder, 0, values=False)
+    (step,) = on_gpus(profile_last_step, on_packed_set(spec, packed), packed.root, tmp_path, values=False)
+    assert step["syncs"] == 1 and 0.8 * gib < step["gib"] <= gib
+
+
+@pytest.mark.slow
+def test_accumulation_adds_no_communication(packed, tmp_path):
+    counts = set()
+    for size in (4, 12):
+        spec = on_cuda(specified(packed, global_batch_size=size, micro_batch_size=2))
+        steps = on_gpus(profile_last_step, spec, packed.root, tmp_path / str(size), world_size=2)
+        counts |= {(step["collectives"], step["syncs"]) for step in steps}
+    assert len(counts) == 1
+
+
+# Injected faults
 
 
 def edit_loss(edit) -> None:
     cross_entropy = classification.cross_entropy
     classification.cross_entropy = lambda logits, batch, *rest: cross_entropy(logits, edit(batch), *rest)
-
-
-def read_a_value() -> None:
-    edit_loss(lambda batch: batch if batch["labels"].max() >= 0 else {})
-
-
-def wait_for_the_gpu() -> None:
-    edit_loss(lambda batch: torch.cuda.synchronize() or batch)
-
-
-def keep_state_in_python() -> None:
-    """Make the labels of step 0 part of the graph, where eager mode has the current ones."""
-    labels, accumulate = [], Trainer._accumulate
-
-    def remember(self, batch, part):
-        labels.append(batch["labels"])
-        return accumulate(self, batch, part)
-
-    Trainer._accumulate = remember
-    edit_loss(lambda batch: {"labels": labels[-1] if labels else batch["labels"]})
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("plant", [read_a_value, wait_for_the_gpu, keep_state_in_python])
-def test_a_graph_that_fails_or_differs_is_dropped_with_a_warning(plant, packed, tmp_path):
-    spec = on_cuda(specified(packed, steps=3, dropout=0.5, precision="float32"))
-    on_gpus(training, on_cuda(spec, cuda_graph=False), packed.root, tmp_path / "eager")
-    (result,) = on_gpus(training, spec, packed.root, tmp_path / "graph", plant)
-    assert result["captures"] == (plant is not read_a_value) and len(result["warnings"]) == 1
-    assert_same_training(tmp_path / "graph", tmp_path / "eager", 1e-5)
-
-
-# The papers' sizes
-
-
-@pytest.fixture
-def profiled(repository, packed, tmp_path, monkeypatch):
-    """Return a function that trains an experiment with two passes per rank, and returns each rank's step profile."""
-    monkeypatch.syspath_prepend(repository / "benchmarks")
-    server().submit(exec, f"import sys; sys.path.append({str(repository / 'benchmarks')!r})").result()
-    benchmark = importlib.import_module("training_pass")
-
-    def profile(experiment: str, world_size: int = 1, share_of: int = 32, **variables: str) -> list[dict[str, float]]:
-        spec, num_passes = load_plan(repository).replicate(experiment).training, 2 * world_size
-        if spec.recipe.sync_bn:  # Each rank gets the batch that it would get among `share_of` GPUs.
-            plan = plan_batches(spec.recipe, share_of, synchronized=True)
-            num_passes = plan.accum_steps
-            recipe = spec.recipe.model_copy(update={"micro_batch_size": plan.micro_batch * world_size})
-            spec = spec.model_copy(update={"recipe": recipe, "motion_kind": Motion(method="tvl1")})
-        benchmark.write_teacher(spec, packed)
-        spec = benchmark.on_packed_set(spec, packed, 4, num_passes, cuda_graph=True)
-        return on_gpus(benchmark.profile, spec, packed.root, tmp_path, world_size=world_size, values=False, **variables)
-
-    return profile
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    ("experiment", "world_size", "gib"),
-    # The limit in GiB covers the graph's memory, and the same again for the eager pass that it is compared with.
-    [("teacher_k400", 1, 12), *(("d3d_k400", size, 15) for size in (1, 2, 8)), ("r2plus1d_34_rgb_k400", 1, 52)],
-)
-def test_a_step_at_paper_scale_synchronizes_once(experiment, world_size, gib, profiled):
-    for step in profiled(experiment, world_size):
-        assert step["syncs"] == 1 and step["collectives"] == (0 if world_size == 1 else 2)
-        assert step["replays"] == 2 and step["launches"] < 150
-        assert 0.8 * gib < step["gib"] <= gib
-
-
-@pytest.mark.slow
-def test_synchronizations_and_memory_of_modist(profiled):
-    (step,) = profiled("modist_k400")
-    assert step["syncs"] == 1 and 9 < step["gib"] <= 11
-
-
-@pytest.mark.slow
-def test_modist_communicates_little_at_the_per_gpu_batch_size_of_64_gpus(profiled):
-    for step in profiled("modist_k400", 2, share_of=64):
-        assert (step["syncs"], step["collectives"]) == (1, 336)
-
-
-@pytest.mark.slow
-def test_synchronized_batch_norm_on_uneven_gpus_equals_one_cpu(packed, tmp_path):
-    recipe = RECIPE | {"global_batch_size": 7, "precision": "float32"}
-    spec = tiny_modist(packed, recipe=recipe, objective={"projection_norm": True, "losses": ["visual"]})
-    train(spec, packed.root, tmp_path / "cpu", 0)
-    on_gpus(training, on_cuda(spec), packed.root, tmp_path / "gpu", world_size=2)
-    assert_same_training(tmp_path / "gpu", tmp_path / "cpu", 1e-3)
-
-
-@pytest.mark.slow
-def test_d3d_trains_eagerly_if_the_gpu_lacks_memory_to_verify_the_graph(profiled):
-    (step,) = profiled("d3d_k400", SIMULATED_GPU_MIB=str(12 * 1024))
-    assert step["replays"] == 0 and step["syncs"] == 1 and step["launches"] > 2 * 2000
-
-
-# Injected faults
 
 
 def leave_labels_on_the_cpu() -> None:
@@ -337,7 +306,7 @@ def use_the_first_gpu() -> None:
 
 def skip_a_collective() -> None:
     if torch.distributed.get_node_local_rank() == 1:
-        DistContext.sum_gradients = lambda *_: None
+        Trainer._gradient_sync = lambda self, _: self._model.no_sync()
 
 
 @pytest.mark.parametrize(
@@ -350,7 +319,7 @@ def skip_a_collective() -> None:
 )
 def test_an_injected_fault_is_detected(plant, world_size, message, packed, tmp_path):
     with pytest.raises(RuntimeError, match=message):
-        on_gpus(training, on_cuda(specified(packed)), packed.root, tmp_path, plant, world_size=world_size, values=False)
+        on_gpus(training, on_cuda(specified(packed)), packed.root, tmp_path, plant, world_size=world_size)
 
 
 # Evaluation and inference
@@ -376,6 +345,29 @@ def test_evaluation_matches_the_cpu(objective, packed, boxes, tmp_path):
     assert numbers(actual) == pytest.approx(numbers(expected), rel=0.05, abs=0.02) and len(numbers(actual)) > 5
 
 
+def evaluated_with_little_memory(*arguments) -> dict:
+    """Evaluate with convolutions whose workspace lets only one clip fit on the GPU."""
+
+    def allocate_workspace(module, inputs):
+        if isinstance(module, torch.nn.Conv3d) and module.in_channels == 3 and inputs[0].is_cuda:
+            torch.empty((len(inputs[0]), 50 << 30), dtype=torch.uint8, device="cuda")
+
+    torch.nn.modules.module.register_module_forward_pre_hook(allocate_workspace)
+    return evaluate(*arguments)
+
+
+@pytest.mark.parametrize("objective", ["classification", pytest.param("detection", marks=pytest.mark.slow)])
+def test_evaluation_splits_a_pass_that_does_not_fit_in_memory(objective, packed, boxes, tmp_path):
+    data = boxes if objective == "detection" else packed
+    spec = specified(data, objective, precision="float32").model_copy(update={"experiment": "split"})
+    train(spec, data.root, data.layout.experiment("split", "1", "0"), 0)
+    task = {"task": spec.objective.task, "protocol_name": "three", "protocol": {"num_clips": 3}}
+    expected = evaluate(EvaluationSpec(training=spec, **task), data.root, tmp_path / "cpu", 0)
+    on_gpu = EvaluationSpec(training=on_cuda(spec), **task)
+    (actual,) = on_gpus(evaluated_with_little_memory, on_gpu, data.root, tmp_path / "gpu", 0)
+    assert numbers(actual) == pytest.approx(numbers(expected), abs=1e-3)
+
+
 def predicted(weights: Path, device: str) -> np.ndarray:
     frames = np.random.default_rng(0).integers(0, 256, (6, 36, 48, 3), np.uint8)
     return np.asarray(load_model(weights, device=device).predict(frames, num_clips=2, num_crops=3).probabilities)
@@ -399,11 +391,8 @@ def test_a_hub_backbone_trains_as_on_the_cpu(family, world_size, packed, tmp_pat
     recipe = RECIPE | {"micro_batch_size": 2, "sampling": SAMPLING | {"num_frames": 4}}
     spec = tiny_training(packed, model=model, recipe=recipe)
     train(spec, packed.root, tmp_path / "cpu", 0)
-    ranks = on_gpus(training, on_cuda(spec), packed.root, tmp_path / "gpu", world_size=world_size)
+    on_gpus(training, on_cuda(spec), packed.root, tmp_path / "gpu", world_size=world_size)
     assert losses(tmp_path / "gpu") == pytest.approx(losses(tmp_path / "cpu"), rel=0.05)
-    # VideoMAE copies its position embeddings from the CPU in every pass.
-    expected = (0, 1) if family == "videomae" else (1, 0)
-    assert all((result["captures"], len(result["warnings"])) == expected for result in ranks)
 
 
 @pytest.mark.slow
@@ -412,8 +401,7 @@ def test_a_model_family_trains_at_full_size(name, packed, tmp_path):
     sampling = {"num_frames": 16, "crop": 224, "short_side": [224, 224]}
     spec = tiny_teacher(packed, model={"name": name}, recipe=RECIPE | {"sampling": sampling, "steps": 1})
     (result,) = on_gpus(training, on_cuda(spec), packed.root, tmp_path, values=False)
-    # torchvision's MViT computes the indices of its relative positions on the CPU.
-    assert (result["captures"], len(result["warnings"])) == ((0, 1) if "mvit" in name else (1, 0))
+    assert torch.bfloat16 in result["dtypes"] and (tmp_path / "weights.safetensors").is_file()
 
 
 # The flow stage
@@ -545,9 +533,7 @@ def test_doctor_checks_two_gpus_and_writes_their_rates(repository, tmp_path):
     assert done.returncode == 0, done.stdout + done.stderr
     assert "refused: tvl1" in done.stdout and "× 2 rank(s) (cuda)" in done.stdout
     rates = json.loads((tmp_path / "speeds.json").read_text())["rates"]
-    assert set(rates) == {"gpu_pairs", "gpu_teraflops", "graph_teraflops", "core_frames"} and all(rates.values())
-    # The simulated GPU takes no time, so the graph saves nearly all of it.
-    assert rates["graph_teraflops"] > rates["gpu_teraflops"] and "Set `hardware.cuda_graph: true`" in done.stdout
+    assert set(rates) == {"gpu_pairs", "gpu_teraflops", "core_frames"} and all(rates.values())
 
 
 # This runs in every process of the command. Triton's interpreter would need minutes for tuning and the self-test.

@@ -76,7 +76,7 @@ def counters() -> dict[str, int]:
 def on_gpus(function, *args, world_size: int = 1, values: bool = True, **variables: str) -> list:
     """Call a module-level function in one new process per GPU, as torchrun would, and return the results by rank.
 
-    Without ``values`` all results read as zero, and a step of any size takes a fraction of a second.
+    Without ``values`` all results read as zero, and a step of any size takes a fraction of a second. DDP needs values.
     """
     return server().submit(_fork_ranks, function, args, world_size, values, variables).result()
 
@@ -111,7 +111,4 @@ def _run_rank(function, args, rank, values, variables):
     os.environ |= variables | dict.fromkeys(("RANK", "LOCAL_RANK"), str(rank))
     if values:
         importlib.import_module("simulated_gpu.cpu_kernels").install()
-    else:  # The ranks still have to exchange Python objects.
-        dist = importlib.import_module("torch.distributed")
-        dist.init_process_group = lambda _, init=dist.init_process_group, **rest: init("cpu:gloo,cuda:nccl", **rest)
     return function(*args)

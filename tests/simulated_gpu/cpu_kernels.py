@@ -37,7 +37,47 @@ def launch(kernel):
     captured_kernels.append(kernel) if torch.cuda.is_current_stream_capturing() else kernel()
 
 
+# The kernels of SyncBatchNorm, after Ioffe & Szegedy (2015), section 3. They move the channels last to broadcast.
+
+
+def batch_norm_stats(x, eps):
+    variance, mean = torch.var_mean(x.movedim(1, -1).flatten(0, -2), 0, correction=0)
+    return mean, (variance + eps).rsqrt()
+
+
+def batch_norm_gather_stats(_, means, invstds, running_mean, running_var, momentum, eps, counts):
+    total = counts.sum()
+    mean = counts @ means / total
+    variance = counts @ (invstds**-2 - eps + (means - mean) ** 2) / total
+    if running_mean is not None:
+        running_mean.lerp_(mean, momentum)
+        running_var.lerp_(variance * total / (total - 1), momentum)
+    return mean, (variance + eps).rsqrt()
+
+
+def batch_norm_elemt(x, weight, bias, mean, invstd, _):
+    scale = invstd if weight is None else invstd * weight
+    return ((x.movedim(1, -1) - mean) * scale + (0 if bias is None else bias)).movedim(-1, 1)
+
+
+def batch_norm_backward_reduce(dy, x, mean, invstd, *_):
+    dy, x = (tensor.movedim(1, -1).flatten(0, -2) for tensor in (dy, x))
+    sum_dy_xmu = (dy * (x - mean)).sum(0)
+    return dy.sum(0), sum_dy_xmu, sum_dy_xmu * invstd, dy.sum(0)
+
+
+def batch_norm_backward_elemt(dy, x, mean, invstd, weight, sum_dy, sum_dy_xmu, counts):
+    scale = invstd if weight is None else invstd * weight
+    through_moments = (sum_dy + (x.movedim(1, -1) - mean) * invstd**2 * sum_dy_xmu) / counts.sum()
+    return ((dy.movedim(1, -1) - through_moments) * scale).movedim(-1, 1)
+
+
 CUDA_ONLY = {
+    "batch_norm_stats": batch_norm_stats,
+    "batch_norm_gather_stats_with_counts": batch_norm_gather_stats,
+    "batch_norm_elemt": batch_norm_elemt,
+    "batch_norm_backward_reduce": batch_norm_backward_reduce,
+    "batch_norm_backward_elemt": batch_norm_backward_elemt,
     "cudnn_grid_sampler": lambda x, grid: aten.grid_sampler_2d(x, grid, 0, 0, True),
     "cudnn_batch_norm": aten.native_batch_norm,
     "cudnn_batch_norm_backward": lambda x, g, *a: aten.native_batch_norm_backward(g, x, *a[:5], 1, a[5], [1] * 3),

@@ -214,7 +214,7 @@ int ncclAllReduce(void *from, void *to, size_t count, int type, int operation, C
   int error = exchange(comm, 0, from, count * TYPE_SIZE[type]);
   if (error || !has_values) return error;
   if (operation) return INVALID_USAGE; /* Only sums are simulated. */
-  if (type == 4) SUM(int64_t) else if (type == 7) SUM(float) else if (type == 8) SUM(double) else return INVALID_USAGE;
+  if (type == 2) SUM(int32_t) else if (type == 4) SUM(int64_t) else if (type == 7) SUM(float) else if (type == 8) SUM(double) else return INVALID_USAGE;
   return 0;
 }
 int ncclAllGather(void *from, char *to, size_t count, int type, Comm *comm) {

@@ -291,12 +291,9 @@ def test_gpu_hours_are_a_range_until_they_are_measured(
     settings = ["--set", "hardware.device=cuda"]
     # These are the sums of the teacher's and the student's rows in docs/cluster.md.
     assert training("gpu_hours") == pytest.approx([235, 430], rel=0.03)
-    settings += ["--set", "hardware.cuda_graph=true"]
-    assert training("gpu_hours") == pytest.approx([160, 430], rel=0.03)
 
-    rates = {"gpu_teraflops": 40.0, "graph_teraflops": 64.0, "core_frames": 2000.0}
+    rates = {"gpu_teraflops": 40.0, "core_frames": 2000.0}
     write_checked_json(load_plan(repository, [overlay]).layout.speeds(), {"gpu": "A GPU", "rates": rates})
-    assert training("gpu_hours") == pytest.approx([200, 200], rel=0.03)
     settings = []
     assert training("gpu_hours") == pytest.approx([320, 320], rel=0.03)
     # The teacher loads one modality and the student both. With one core, data loading is the bottleneck.

@@ -1,15 +1,14 @@
-"""Test synchronized BatchNorm: its arithmetic, and its conversion back to plain BatchNorm."""
+"""Test freezing, PreciseBN, and the conversion to SyncBatchNorm and back."""
 
 import copy
 
 import pytest
 import torch
-from real_processes import start
+from simulated_gpu import on_gpus
 from torch import nn
 
 from pipeline_lib.config.models import ModelConfig
 from pipeline_lib.models.batch_norm import (
-    SyncBatchNorm,
     batch_norms,
     freeze,
     reestimate,
@@ -19,6 +18,7 @@ from pipeline_lib.models.batch_norm import (
 from pipeline_lib.models.build import build_network
 from pipeline_lib.models.layers import batch_norm
 from pipeline_lib.objectives.classification import LinearProbe
+from pipeline_lib.utils.distributed import init_distributed
 from pipeline_lib.utils.errors import UserError
 
 
@@ -30,7 +30,7 @@ def test_synchronized_norms_keep_the_same_tensors_and_can_be_reverted(scale):
     clip = torch.randn(2, 3, 2, 4, 4)
     expected = network(clip)
     for change, norm_type in (
-        (lambda: synchronize(network), SyncBatchNorm),
+        (lambda: synchronize(network), nn.SyncBatchNorm),
         (lambda: separate(network), None),
     ):
         change()
@@ -41,33 +41,6 @@ def test_synchronized_norms_keep_the_same_tensors_and_can_be_reverted(scale):
         assert before.keys() == after.keys()
         assert all(after[name] is tensor for name, tensor in before.items())
     assert torch.equal(network(clip), expected)
-
-
-@pytest.fixture
-def one_rank():
-    torch.distributed.init_process_group("gloo", store=torch.distributed.HashStore(), rank=0, world_size=1)
-    yield
-    torch.distributed.destroy_process_group()
-
-
-@pytest.mark.usefixtures("one_rank")
-@pytest.mark.parametrize("affine", [True, False])
-@pytest.mark.parametrize(("dtype", "tolerance"), [(torch.float32, 1e-4), (torch.bfloat16, 0.05)])
-def test_outputs_gradients_and_statistics_match_torch(affine, dtype, tolerance):
-    torch.manual_seed(0)
-    reference = nn.BatchNorm3d(4, affine=affine)
-    for parameter in reference.parameters():
-        nn.init.normal_(parameter)
-    synchronized = copy.deepcopy(reference)
-    synchronize(synchronized)
-    clip = (20 + 3 * torch.randn(3, 4, 2, 2, 2)).to(dtype).requires_grad_()
-    grad_output = torch.randn_like(clip)
-
-    def results(norm):
-        output = norm(clip)
-        return output, torch.autograd.grad(output, [clip, *norm.parameters()], grad_output), norm.state_dict()
-
-    torch.testing.assert_close(results(synchronized), results(reference), rtol=tolerance, atol=tolerance)
 
 
 def timm_network(name: str) -> nn.Module:
@@ -91,25 +64,26 @@ def test_frozen_timm_networks_keep_their_activations_and_state(name, num_norms):
     torch.testing.assert_close(network.state_dict(), before, rtol=0, atol=0)
 
 
-def forward_as_rank(rank: int, name: str, images: torch.Tensor, folder) -> None:
-    torch.distributed.init_process_group("gloo", f"file://{folder}/store", rank=rank, world_size=2)
-    network = timm_network(name)
-    synchronize(network)
-    logits = network(images.chunk(2)[rank])
-    separate(network)
-    torch.save((logits, network.eval()(images)), folder / f"{rank}.pt")
+@torch.no_grad()
+def forward_as_rank(name: str, images: list) -> list[list]:
+    with init_distributed("cuda", 5) as ranks:
+        batch = torch.tensor(images).cuda()
+        network = timm_network(name).cuda()
+        synchronize(network)
+        logits = network(batch.chunk(2)[ranks.rank])
+        separate(network)
+        return [logits.tolist(), network.eval()(batch).tolist()]
 
 
 @pytest.mark.slow
+@pytest.mark.skipif(torch.version.cuda is None, reason="this torch has no CUDA code to simulate")
 @pytest.mark.parametrize("name", ["resnet18", "efficientnet_b0"])
-def test_two_ranks_of_a_timm_network_normalize_as_one(name, tmp_path):
+def test_two_ranks_of_a_timm_network_normalize_as_one(name):
     network = timm_network(name)
     images = torch.randn(4, 3, 64, 64)
-    for process in [start(forward_as_rank, rank, name, images, tmp_path) for rank in range(2)]:
-        process.join(200)
-    first, second = (torch.load(tmp_path / f"{rank}.pt") for rank in range(2))
-    torch.testing.assert_close(torch.cat([first[0], second[0]]), network(images), rtol=1e-2, atol=1e-3)
-    torch.testing.assert_close(first[1], network.eval()(images), rtol=1e-2, atol=1e-3)
+    first, second = on_gpus(forward_as_rank, name, images.tolist(), world_size=2)
+    torch.testing.assert_close(torch.tensor(first[0] + second[0]), network(images), rtol=1e-2, atol=1e-3)
+    torch.testing.assert_close(torch.tensor(first[1]), network.eval()(images), rtol=1e-2, atol=1e-3)
 
 
 @pytest.mark.slow
@@ -139,7 +113,7 @@ def test_a_standardized_classifier_sees_the_clips_of_all_ranks():
     network = build_network(ModelConfig(name="slow_r50", options={"depth": 18, "width": 8}), 3, "rgb", 0.0)
     module = LinearProbe(network, normalize_features=True)
     synchronize(module)
-    assert [type(norm) for norm in batch_norms(module.network.head)] == [SyncBatchNorm]
+    assert [type(norm) for norm in batch_norms(module.network.head)] == [nn.SyncBatchNorm]
 
 
 def test_frozen_norms_do_not_change_in_training():

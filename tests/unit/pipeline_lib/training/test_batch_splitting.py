@@ -1,5 +1,14 @@
-"""Test that, with BatchNorm frozen, no objective's gradient depends on how the global batch is split."""
+"""Test every objective on two and three ranks under torchrun, which runs this file as its script.
 
+With BatchNorm frozen, no gradient may depend on how the global batch is split.
+"""
+
+import json
+import os
+import signal
+import subprocess
+import sys
+from contextlib import nullcontext
 from pathlib import Path
 from unittest.mock import patch
 
@@ -7,11 +16,15 @@ import pytest
 import torch
 from packed_boxes import make_packed_boxes, tiny_detector
 from packed_set import make_packed_set, tiny_modist, tiny_teacher, tiny_training
-from real_processes import train_as_rank, train_in_processes
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
+from pipeline_lib.config.job_specs import TrainingSpec
 from pipeline_lib.config.objectives import BUILTIN_OBJECTIVES
+from pipeline_lib.objectives.classification import ClassificationObjective
+from pipeline_lib.training.checkpoints import EXIT_INTERRUPTED
 from pipeline_lib.training.train import train
+from pipeline_lib.training.trainer import Trainer
+from pipeline_lib.utils.distributed import init_distributed
 
 MODEL = {"name": "slow_r50", "options": {"depth": 18, "width": 4}}
 SAMPLING = {"num_frames": 2, "crop": 32, "short_side": [36, 36]}
@@ -26,6 +39,7 @@ OBJECTIVES = [
     {"name": "detection"},
     {"name": "joint_detection", "image_init": "random", "image_depth": 18, "image_width": 8, "anchor_sizes": [16]},
 ]
+CASES = {objective["name"]: objective for objective in OBJECTIVES} | {"branches": {"name": "classification"}}
 
 
 def without_noise():
@@ -41,15 +55,10 @@ def save_gradient(path: Path):
     return register_optimizer_step_pre_hook(save)
 
 
-def train_and_save_gradient(environment, spec, root, output, log):
-    with without_noise(), save_gradient(root / f"rank{environment['RANK']}.pt"):
-        train_as_rank(environment, spec, root, output, log)
-
-
 def build_spec(packed, objective, micro_batch_size):
     name = objective["name"]
     recipe = RECIPE | {"frozen_batch_norm": True, "batch_norm_momentum": None, "sync_bn": False}
-    recipe["micro_batch_size"] = micro_batch_size
+    recipe |= {"micro_batch_size": micro_batch_size, "steps": 3, "global_batch_size": 7}
     if name == "modist":
         return tiny_modist(packed, objective=objective, recipe=recipe)
     if name.endswith("detection"):
@@ -69,16 +78,102 @@ def test_every_objective_is_covered():
     assert {objective["name"] for objective in OBJECTIVES} == set(BUILTIN_OBJECTIVES)
 
 
+def with_branches():
+    """Make classification call its model once per clip, and use the last layers only for a step's first clip.
+
+    Those layers are then unused on the other ranks, and in the micro-batch with which rank 0 reduces its gradients.
+    """
+    losses = ClassificationObjective.losses
+
+    def branching(self, student, batch, teacher=None):
+        if self.spec.experiment != "branches":
+            return losses(self, student, batch, teacher)
+        terms = []
+        for clip, sample in zip(batch["rgb"], batch["samples"], strict=True):
+            endpoint = "res3" if sample % self.spec.recipe.global_batch_size else "res5"
+            terms.append(student(clip[None], (endpoint,))[endpoint].square().mean())
+        return {"total": torch.stack(terms).mean()}
+
+    return patch.object(ClassificationObjective, "losses", branching)
+
+
+def with_faults(stop: bool):
+    """On the last rank only, make the loss of step 1 NaN and, with ``stop``, send a signal in step 0."""
+    forward = Trainer._forward
+
+    def faulty(self, batch):
+        losses = forward(self, batch)
+        ranks = self.runtime.ranks
+        if ranks.rank == ranks.world_size - 1:
+            if stop and self.step == 0:
+                signal.raise_signal(signal.SIGUSR1)
+            if self.step == 1:
+                losses["total"] = losses["total"] * torch.nan
+        return losses
+
+    return patch.object(Trainer, "_forward", faulty)
+
+
+def train_with_faults(root: Path, spec_name: str, output: Path, stop: bool = False) -> int:
+    values = json.loads((root / spec_name).read_text())
+    values["recipe"]["max_skipped_steps"] = 1
+    gradient = output.with_name(f"{output.name}-{os.environ.get('RANK', '0')}.pt")
+    with without_noise(), with_branches(), with_faults(stop), save_gradient(gradient):
+        return train(TrainingSpec.model_validate_json(json.dumps(values)), root, output, 0)
+
+
+def run_rank(folder: Path) -> None:
+    """Train all cases in one process group, because starting the ranks takes longer than a training."""
+    with (
+        init_distributed("cpu", 5) as ranks,
+        patch("pipeline_lib.training.train.init_distributed", return_value=nullcontext(ranks)),
+    ):
+        for name in CASES:
+            root = folder / name
+            resumed = root / f"resumed{ranks.world_size}"
+            assert train_with_faults(root, "split.json", root / f"whole{ranks.world_size}") == 0
+            assert train_with_faults(root, "split.json", resumed, stop=True) == EXIT_INTERRUPTED
+            # This would stop again if it started from step 0 instead of the checkpoint.
+            assert train_with_faults(root, "split.json", resumed, stop=True) == 0
+
+
+@pytest.fixture(scope="module")
+def folder(tmp_path_factory) -> Path:
+    """Return a folder with each case's data and specs, and its training in one process with one micro-batch."""
+    folder = tmp_path_factory.mktemp("ranks")
+    for name, objective in CASES.items():
+        make_dataset = make_packed_boxes if name.endswith("detection") else make_packed_set
+        packed = make_dataset(folder / name, num_train=5, num_validation=1)
+        for file, micro_batch_size in (("reference.json", 7), ("split.json", 2)):
+            spec = build_spec(packed, objective, micro_batch_size).model_copy(update={"experiment": name})
+            (packed.root / file).write_text(spec.model_dump_json())
+        train_with_faults(packed.root, "reference.json", packed.root / "reference")
+    return folder
+
+
+@pytest.fixture(scope="module", params=[2, 3])
+def world_size(request, folder) -> int:
+    """Run torchrun, and return its number of ranks."""
+    torchrun = [sys.executable, "-m", "torch.distributed.run", "--standalone", f"--nproc-per-node={request.param}"]
+    variables = {"PYTHONPATH": os.pathsep.join(sys.path), "OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo"}
+    subprocess.run([*torchrun, __file__, folder], env=os.environ | variables, check=True)
+    return request.param
+
+
 @pytest.mark.slow
-@pytest.mark.parametrize("objective", OBJECTIVES, ids=lambda objective: objective["name"])
-def test_uneven_micro_batches_on_two_ranks_give_the_gradient_of_one_process(objective, tmp_path):
-    make_dataset = make_packed_boxes if objective["name"].endswith("detection") else make_packed_set
-    packed = make_dataset(tmp_path, num_train=5, num_validation=1)
-    reference = build_spec(packed, objective, 5)
+@pytest.mark.parametrize("name", CASES)
+def test_ranks_compute_the_gradient_of_one_process_and_skip_and_resume_together(name, world_size, folder):
+    root = folder / name
+    expected = torch.load(root / "reference-0.pt")
+    for rank in range(world_size):
+        assert torch.dist(torch.load(root / f"whole{world_size}-{rank}.pt"), expected) < 1e-3 * expected.norm()
 
-    with without_noise(), save_gradient(tmp_path / "reference.pt"):
-        train(reference, packed.root, tmp_path / "one", 0)
-    train_in_processes(build_spec(packed, objective, 2), packed, tmp_path / "two", 2, train_and_save_gradient)
+    whole, resumed = (root / f"{run}{world_size}" for run in ("whole", "resumed"))
+    lines = map(json.loads, (whole / "metrics.jsonl").read_text().splitlines())
+    assert [line["step"] for line in lines if "total" in line] == [1, 3]
+    for file in ("weights.safetensors", "metrics.jsonl"):
+        assert (resumed / file).read_bytes() == (whole / file).read_bytes(), file
 
-    expected = torch.load(tmp_path / "reference.pt")
-    assert torch.dist(torch.load(tmp_path / "rank0.pt"), expected) < 1e-3 * expected.norm()
+
+if __name__ == "__main__":
+    run_rank(Path(sys.argv[1]))

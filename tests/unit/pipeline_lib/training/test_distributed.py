@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 import torch
-from packed_set import PackedSet, make_packed_set, measure_strengths, tiny_modist, tiny_training
+from packed_set import PackedSet, make_packed_set, tiny_training
 from real_processes import free_port, train_as_rank, train_in_processes
 
 from pipeline_lib.config.job_specs import TrainingSpec
@@ -34,8 +34,8 @@ def losses(folder: Path) -> list[float]:
     return [line["total"] for line in lines(folder) if "total" in line]
 
 
-def synchronized(packed: PackedSet, **recipe: object) -> TrainingSpec:
-    return tiny_training(packed, recipe={"dropout": 0.0, "sync_bn": True, "steps": 6, **recipe})
+def in_pairs(packed: PackedSet, **recipe: object) -> TrainingSpec:
+    return tiny_training(packed, recipe={"dropout": 0.0, "micro_batch_size": 2, "steps": 6, **recipe})
 
 
 def train_words(spec: TrainingSpec, packed: PackedSet, output: Path) -> list[str]:
@@ -49,7 +49,8 @@ ENVIRONMENT = {**os.environ, "OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo"}
 @pytest.mark.slow
 def test_losses_on_two_ranks_match_one_process(packed, tmp_path):
     # With three videos, the ranks get validation sets of different sizes.
-    spec = synchronized(packed, precise_bn_batches=2, val_every=3, validation_videos=3)
+    # BatchNorm is frozen, because its running statistics would come from the micro-batches of rank 0 alone.
+    spec = in_pairs(packed, frozen_batch_norm=True, batch_norm_momentum=None, val_every=3, validation_videos=3)
     train(spec, packed.root, tmp_path / "one", 0)
     printed = train_in_processes(spec, packed, tmp_path / "two", 2)
     assert "2 processes" in printed
@@ -108,16 +109,9 @@ def test_losses_on_any_number_of_ranks_match_one_process(packed, alone, tmp_path
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("objective", ["classification", "modist"])
-def test_three_ranks_split_a_batch_norm_group_of_eight_clips(packed, tmp_path, objective):
-    recipe = {"global_batch_size": 8, "steps": 5}
-    spec = tiny_modist(packed, recipe=recipe) if objective == "modist" else synchronized(packed, **recipe)
-    if objective == "modist":
-        measure_strengths(packed)
-    train(spec, packed.root, tmp_path / "one", 0)
-    printed = train_in_processes(spec, packed, tmp_path / "three", 3)
-    assert "3 × 1; batch normalization sees 8 clips" in printed
-    assert losses(tmp_path / "three") == pytest.approx(losses(tmp_path / "one"), rel=1e-3, abs=1e-4)
+def test_several_cpu_ranks_cannot_synchronize_batch_norm(packed, tmp_path):
+    with pytest.raises(AssertionError, match=r"UserError.*recipe\.sync_bn.*GPUs"):
+        train_in_processes(tiny_training(packed, recipe={"sync_bn": True}), packed, tmp_path / "run", 2)
 
 
 def asked_to_stop(forward: Callable[..., Outputs]) -> Callable[..., Outputs]:
@@ -159,7 +153,7 @@ def stop_with_a_slow_disk(environment: dict[str, str], spec: str, root: Path, ou
 
 @pytest.mark.slow
 def test_no_rank_exits_before_rank_0_has_saved(packed, tmp_path):
-    spec = synchronized(packed)
+    spec = in_pairs(packed)
     train_in_processes(spec, packed, tmp_path / "run", 2, stop_with_a_slow_disk)
 
 
@@ -202,7 +196,7 @@ def end(nodes: "list[subprocess.Popen[bytes]]") -> None:
 @pytest.mark.slow
 @pytest.mark.soak
 def test_a_four_node_job_survives_the_loss_of_one_node(packed, tmp_path):
-    spec = synchronized(packed, steps=30, save_every=2)
+    spec = in_pairs(packed, global_batch_size=8, steps=30, save_every=2)
     whole, killed = tmp_path / "whole", tmp_path / "killed"
     nodes = start_nodes(spec, packed, whole, 4)
     try:

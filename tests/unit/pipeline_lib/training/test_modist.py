@@ -203,7 +203,8 @@ def test_a_resumed_run_matches_an_uninterrupted_one_including_the_banks(packed, 
 def test_losses_on_two_ranks_match_one_process(packed, tmp_path):
     # The bank size of 10 is not a multiple of the batch size of 4, so gathering keys in the wrong order would overwrite
     # different rows and change the losses.
-    spec = tiny_modist(packed, recipe={"steps": 8, "schedule": {"milestones": [20]}})
+    batch_norm = {"sync_bn": False, "micro_batch_size": 2, "precise_bn_batches": 2}
+    spec = tiny_modist(packed, recipe={"steps": 8, "schedule": {"milestones": [20]}, **batch_norm})
     train(spec, packed.root, tmp_path / "one", 0)
     printed = train_in_processes(spec, packed, tmp_path / "two", 2)
     assert "2 processes" in printed

@@ -369,7 +369,7 @@ def test_non_finite_weights_are_never_saved(packed, tmp_path):
 
 
 @pytest.mark.slow
-def test_a_compiled_network_trains_identically(packed, tmp_path, monkeypatch):
+def test_a_compiled_student_and_teacher_train_identically(packed, tmp_path, monkeypatch):
     compiled: list[object] = []
     original = torch.compile
 
@@ -378,12 +378,15 @@ def test_a_compiled_network_trains_identically(packed, tmp_path, monkeypatch):
         # Trace the full graph but run it eagerly, because real compilation takes minutes.
         return original(module, backend="eager", fullgraph=True, **settings)
 
-    plain = tiny_training(packed, recipe={"steps": 3})
+    teacher = tiny_teacher(packed, experiment="compiled_teacher", recipe={"steps": 1})
+    train(teacher, packed.root, packed.layout.experiment("compiled_teacher", "1", "0"), 0)
+    distillation = {"objective": {"name": "distillation"}, "teacher": teacher, "motion": "exact"}
+    plain = tiny_training(packed, recipe={"steps": 3}, **distillation)
     train(plain, packed.root, tmp_path / "plain", 0)
     monkeypatch.setattr(torch, "compile", traced)
     fast = plain.model_copy(update={"hardware": plain.hardware.model_copy(update={"compile": True})})
     train(fast, packed.root, tmp_path / "compiled", 0)
-    assert len(compiled) == 1
+    assert len(compiled) == 2
     one, other = (load_weights(tmp_path / name / "weights.safetensors")[0] for name in ("plain", "compiled"))
     assert one.keys() == other.keys()
     assert all(torch.allclose(one[name], other[name], rtol=1e-4, atol=1e-5) for name in one)
@@ -515,7 +518,7 @@ def test_deterministic_mode_also_covers_cublas(packed, tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize("capability", [(7, 5), (8, 0)])
-def test_a_gpu_without_bfloat16_trains_in_float32(monkeypatch, capability):
+def test_a_gpu_without_bfloat16_trains_in_float16(monkeypatch, capability):
     """Turing GPUs (T4, RTX 20) report that they support bfloat16, but emulate it, so convolutions are very slow."""
     properties = SimpleNamespace(major=capability[0], minor=capability[1])
     monkeypatch.setattr(torch.cuda, "is_available", lambda: True)
@@ -525,4 +528,6 @@ def test_a_gpu_without_bfloat16_trains_in_float32(monkeypatch, capability):
     for device, precision in (("cuda", "bfloat16"), ("cuda", "float32"), ("cpu", "bfloat16")):
         with autocast(torch.device(device), precision):
             is_mixed = torch.is_autocast_enabled(device)
-        assert is_mixed == (capability >= (8, 0) and (device, precision) == ("cuda", "bfloat16"))
+            dtype = torch.get_autocast_dtype(device)
+        assert is_mixed == ((device, precision) == ("cuda", "bfloat16"))
+        assert not is_mixed or dtype == (torch.bfloat16 if capability >= (8, 0) else torch.float16)
