@@ -17,12 +17,27 @@ DENO := DENO_NO_UPDATE_CHECK=1 $(BIN)/deno
 PIP := $(BIN)/python -m pip install --quiet --disable-pip-version-check --require-virtualenv
 UV := $(BIN)/python -m uv pip install --quiet --python $(BIN)/python
 
+# Print the pins. A PyTorch that the user has installed, such as 2.14.1+cu126 for an older GPU, replaces the pinned one.
+# .venv/.torch-pin tells it from a version that an earlier commit had pinned.
+define constraints
+	torch="torch==$$($(BIN)/python -c 'from importlib.metadata import version; print(version("torch"))' 2> /dev/null)"; \
+	if [ "$$torch" = torch== ] || grep -qsxF "$$torch" constraints.txt .venv/.torch-pin; then \
+		cat constraints.txt; \
+	else \
+		echo "Keeping your $$torch. To get the pinned version, delete .venv." >&2; \
+		grep -vE '^(torch|triton|nvidia-|cuda-)' constraints.txt; \
+		echo "$$torch"; \
+	fi
+endef
+
 # uv is several times faster than pip, but it does not read pip's configuration, such as the address of a mirror.
 define install
 	@echo "Installing $(1) into .venv"
-	@$(PIP) --constraint constraints.txt uv && $(UV) --constraint constraints.txt --editable '$(1)' || { \
+	@{ $(constraints); } > .venv/constraints.txt
+	@$(PIP) --constraint constraints.txt uv && $(UV) --constraint .venv/constraints.txt --editable '$(1)' || { \
 		echo "uv has failed, so pip takes over." >&2; \
-		$(PIP) --upgrade pip && $(PIP) --constraint constraints.txt --editable '$(1)'; }
+		$(PIP) --upgrade pip && $(PIP) --constraint .venv/constraints.txt --editable '$(1)'; }
+	@grep '^torch==' constraints.txt > .venv/.torch-pin
 endef
 
 # pip is the last file of a new environment, so an attempt that failed (Debian without python3-venv) is repeated.

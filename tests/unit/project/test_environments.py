@@ -191,6 +191,30 @@ def test_a_partial_installation_is_repaired(tmp_path: Path) -> None:
     subprocess.run([tmp_path / ".venv/bin/python", "-m", "pip", "--version"], check=True)
 
 
+@pytest.mark.parametrize(
+    ("installed", "pins"),
+    [
+        ("2.0+cu126", "numpy==1 torch==2.0+cu126"),
+        ("1.5", "numpy==1 torch==1.5"),
+        ("1.9", "numpy==1 torch==2.0 triton==3"),
+    ],
+    ids=["another build", "another version", "an earlier pin"],
+)
+def test_make_keeps_a_pytorch_that_the_user_has_installed(installed: str, pins: str, tmp_path: Path) -> None:
+    shutil.copy(REPOSITORY / "Makefile", tmp_path)
+    (tmp_path / "constraints.txt").write_text("numpy==1\ntorch==2.0\ntriton==3\n")
+    (tmp_path / "pyproject.toml").touch()
+    subprocess.run([sys.executable, "-m", "venv", "--without-pip", tmp_path / ".venv"], check=True)
+    (tmp_path / ".venv/bin/pip").touch()
+    (tmp_path / ".venv/.torch-pin").write_text("torch==1.9\n")
+    package = next(tmp_path.glob(".venv/lib/*/site-packages")) / f"torch-{installed}.dist-info"
+    package.mkdir()
+    (package / "METADATA").write_text(f"Name: torch\nVersion: {installed}\n")
+
+    printed = subprocess.check_output(["make", "install", "PIP=true", "UV=echo"], cwd=tmp_path, text=True).split()
+    assert (tmp_path / printed[printed.index("--constraint") + 1]).read_text().split() == pins.split()
+
+
 @pytest.mark.slow
 def test_the_decoding_environment_does_not_need_torch() -> None:
     assert not any(line.startswith("torch") for line in expected("media"))
