@@ -61,6 +61,8 @@ def _hide_leak_reports() -> None:
 def run_and_exit(main: Callable[[], int]) -> NoReturn:
     """Run ``main`` as the only task of this process, and exit with the status that it returns."""
     prepare_console()
+    # Figures only go to files. A notebook passes on its own backend, which this environment may not have.
+    os.environ["MPLBACKEND"] = "agg"
     if not sys.stderr.isatty():
         # A job's log is usually on the same disk as its output, so the two fill up together.
         log = io.BufferedWriter(_LossyFile(2, "wb", closefd=False))

@@ -1,0 +1,83 @@
+"""Run ``flowdistill distill`` where most people would: in a notebook, and on a small GPU."""
+
+import os
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import nbformat
+import pytest
+from simulated_gpu import environment
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture
+def folder(media: Path, tmp_path: Path) -> Path:
+    """Return a folder with 20 clips in ``clips/CLASS``."""
+    for label in ("one", "two"):
+        (tmp_path / "clips" / label).mkdir(parents=True)
+        for path in sorted((media / "grid_lips/videos" / label).iterdir())[:10]:
+            shutil.copy(path, tmp_path / "clips" / label)
+    return tmp_path
+
+
+def test_the_notebook_installs_trains_reports_and_predicts(folder: Path, repository: Path, monkeypatch) -> None:
+    import nbclient
+
+    notebook = nbformat.read(repository / "docs/notebooks/distill.ipynb", as_version=4)
+    parameters, *cells = (cell for cell in notebook.cells if cell.cell_type == "code")
+    assert not any(cell.outputs for cell in cells)
+    options = "--preset small --set distillations.mine.overrides.steps=10 --set datasets.mine.num_shards=1"
+    parameters.source += f"\nREPOSITORY = {str(repository)!r}\nOPTIONS = {options!r}"
+    shutil.copy(next(folder.glob("clips/one/*")), folder / "new.mp4")
+    # A failed shell command does not fail its cell.
+    for cell in cells:
+        cell.source += "\nassert _exit_code == 0"
+    # The kernel then sets its own backend, which the new environment does not have.
+    monkeypatch.delenv("MPLBACKEND", raising=False)
+    monkeypatch.delenv("PYTHONPATH", raising=False)
+
+    nbclient.execute(notebook, cwd=str(folder))
+
+    report, prediction = cells[-2:]
+    assert "D3D student" in report.outputs[0].data["text/html"]
+    assert {"one", "two"} <= set("".join(output.text for output in prediction.outputs).split())
+    shutil.rmtree(folder / ".venv")
+
+
+# Without values, the simulated GPU allocates real sizes in no time, but all its results are zero. The flow stage would
+# rightly refuse that, so this turns off its comparison with the CPU in every process.
+WITHOUT_SELF_TEST = """
+import sys
+if "extract_motion" in sys.orig_argv:
+    from pipeline_lib.motion.base import MotionMethod
+    MotionMethod.gpu_tolerance = 1000
+"""
+
+
+@pytest.mark.parametrize(
+    ("major", "gib", "precision"),
+    [(7, 15, "float16"), (7, 8, "float16"), (8, 12, "bfloat16")],
+    ids=["T4", "RTX2070", "RTX3060"],
+)
+def test_the_gpu_preset_fits_on_a_small_gpu(major: int, gib: int, precision: str, folder: Path) -> None:
+    (folder / "site").mkdir()
+    (folder / "site/sitecustomize.py").write_text(WITHOUT_SELF_TEST)
+    variables = os.environ | environment(values=False)
+    variables["PYTHONPATH"] += f":{folder / 'site'}"
+    # Leave 1 GiB for the CUDA context and the desktop.
+    variables |= {"SIMULATED_GPU_MAJOR": str(major), "SIMULATED_GPU_MIB": str(1024 * (gib - 1))}
+
+    # `trial=true` would also shrink the batches.
+    settings = ["--set", "distillations.mine.overrides.steps=2", "--set", "datasets.mine.num_shards=1"]
+    command = [sys.executable, "-m", "flowdistill", "distill", "clips", "-o", "run", "--init-from", "random", *settings]
+    done = subprocess.run(command, cwd=folder, env=variables, capture_output=True, text=True, check=False)
+    print(done.stdout, done.stderr)
+    assert done.returncode == 0 and "Simulated GPU" in done.stdout + done.stderr
+
+    output = folder / "run/output"
+    assert (output / "report/distill_mine.html").is_file()
+    (log,) = (path.read_text() for path in output.glob("logs/**/*.log") if "experiments/distill_mine_d3d" in str(path))
+    assert f"training in {precision}" in log and "global batch 32 = 16 clips" in log
