@@ -6,7 +6,7 @@ This is a separate workflow. It runs in the folder of shards that `flowdistill/i
 import sys
 
 from pipeline_lib.orchestration.runtime.process import prepare_process, supervise_jobs
-from pipeline_lib.utils.gpu import visible_gpus
+from pipeline_lib.utils.gpu import usable_gpus
 
 prepare_process()
 
@@ -26,7 +26,7 @@ rule infer:
     threads: 2
     resources:
         # On one machine, several jobs share a GPU, because decoding takes most of their time.
-        gpu_permille=250 if visible_gpus() else 0,
+        gpu_permille=250 if usable_gpus() else 0,
     params:
         python=sys.executable,
     shell:

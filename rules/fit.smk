@@ -6,7 +6,7 @@ This is a separate workflow. It runs in the folder of job files that `flowdistil
 import sys
 
 from pipeline_lib.orchestration.runtime.process import prepare_process, supervise_jobs
-from pipeline_lib.utils.gpu import visible_gpus
+from pipeline_lib.utils.gpu import usable_gpus
 
 prepare_process()
 
@@ -25,7 +25,7 @@ rule embed:
         "logs/{index}.log",
     threads: 2
     resources:
-        gpu_permille=1000 if visible_gpus() else 0,
+        gpu_permille=1000 if usable_gpus() else 0,
     params:
         python=sys.executable,
     shell:

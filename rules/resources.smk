@@ -5,7 +5,7 @@ from snakemake.exceptions import WorkflowError
 from pipeline_lib.orchestration.runtime.lifecycle import exit_on_user_error
 from pipeline_lib.utils.cpu import cores, visible_cores
 from pipeline_lib.utils.errors import UserError
-from pipeline_lib.utils.gpu import CORES_PER_GPU, outdated_driver, visible_gpus
+from pipeline_lib.utils.gpu import CORES_PER_GPU, usable_gpus
 
 try:
     PROVIDED_CORES = workflow.cores
@@ -14,10 +14,7 @@ except WorkflowError:
 
 # In a container with a CPU quota, `--cores all` counts the host's cores, and that many jobs would not fit into memory.
 CORES_PER_THREAD = PROVIDED_CORES // cores() if PROVIDED_CORES == visible_cores() >= cores() else 1
-NUM_GPUS = 0 if CONFIG.hardware.device == "cpu" else len(visible_gpus())
-if NUM_GPUS and outdated_driver():
-    # Small targets fall back to the CPU. The preflight checks stop large ones.
-    NUM_GPUS = 0
+NUM_GPUS = 0 if CONFIG.hardware.device == "cpu" else len(usable_gpus())
 
 
 # The default profile cannot know how many GPUs there are, so jobs reserve GPUs in thousandths of the machine's total.

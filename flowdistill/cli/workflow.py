@@ -31,6 +31,7 @@ def run(
     You can add Snakemake's options after the target. These are the most common:
 
     --cores N          Use N CPU cores instead of all.
+    --device DEVICE    Compute on `cpu` or `cuda`.
     --dry-run          List the jobs and explain why they would run.
     --configfile FILE  Read settings from FILE. Can be repeated.
     --set KEY=VALUE    Override one setting. Can be repeated.
@@ -157,7 +158,7 @@ def estimate(
 ) -> None:
     """Estimate the jobs, disk space and compute time of a target."""
     from flowdistill.workflow.terminal import find_profile
-    from pipeline_lib.orchestration.estimate import Limits, assumed_durations, measured_speeds, speed_range, workload
+    from pipeline_lib.orchestration.estimate import Limits, assumed_durations, speed_range, workload
     from pipeline_lib.orchestration.load_config import find_project
     from pipeline_lib.utils.text import text_table
 
@@ -167,8 +168,7 @@ def estimate(
     target = plan.report_name(target)
     limits = Limits.of_profile(find_profile(find_project(), profile)) if profile else Limits.of_machine(cores, hardware)
 
-    measured = measured_speeds(plan)
-    bounds = speed_range(plan, limits)
+    bounds, assumption = speed_range(plan, limits)
     on_gpu = bounds[0] is not None
 
     keys = ("gigabytes", "cpu_hours", "gpu_hours", "days")
@@ -199,12 +199,9 @@ def estimate(
             f"The length of the videos of {dataset} is not known, so this estimate assumes {seconds:g} s per video. "
             "It uses the real length once the manifest has probed the videos."
         )
-    if on_gpu and measured["rates"]:
-        print(f"GPU rates are those that `flowdistill doctor` measured with D3D and TV-L1 on {measured['gpu']}.")
-    if on_gpu and bounds[0] != bounds[1]:
-        print(f"Ranges are calculated for an H100 and an A100. Run `{suggest('doctor')}` to measure your own GPU.")
+    print(assumption)
     if not on_gpu and hardware.device == "auto":
-        print("No GPU was found, so this estimate is for CPUs. To estimate for GPUs, add --set hardware.device=cuda.")
+        print("No usable GPU was found. To estimate for GPUs, add --set hardware.device=cuda.")
 
 
 def doctor(

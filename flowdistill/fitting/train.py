@@ -29,7 +29,7 @@ from pipeline_lib.artifacts.tables import write_table
 from pipeline_lib.config.registry import PLUGINS
 from pipeline_lib.models.io import save_weights
 from pipeline_lib.utils.errors import TooFewLabels, UserError, nearest
-from pipeline_lib.utils.gpu import outdated_driver, visible_gpus
+from pipeline_lib.utils.gpu import usable_gpus
 
 logger = logging.getLogger(__name__)
 
@@ -70,7 +70,7 @@ def with_encoders(spec: FitSpec, options: FitOptions, download: bool = True) -> 
             fetch_backbone(backbone)
         except UserError as error:
             raise UserError(f"{error} To use a local copy or no backbone, pass --backbone FOLDER or none.") from None
-        int8 = (not visible_gpus() or bool(outdated_driver())) if options.int8 is None else options.int8
+        int8 = not usable_gpus() if options.int8 is None else options.int8
     if is_experiment(backbone):
         if options.int8:
             raise UserError("An experiment cannot run in int8 as a backbone. Remove `int8` from the run's config.yaml.")

@@ -35,7 +35,7 @@ from pipeline_lib.training.train import prepare_torch
 from pipeline_lib.utils.caches import python_environment
 from pipeline_lib.utils.device import choose_device
 from pipeline_lib.utils.errors import UserError
-from pipeline_lib.utils.gpu import outdated_driver, visible_gpus
+from pipeline_lib.utils.gpu import visible_gpus
 from pipeline_lib.video.ffmpeg import ffmpeg_version
 
 logger = logging.getLogger(__name__)
@@ -95,9 +95,6 @@ class Doctor:
         """Select the GPU for the other checks, if there is one."""
         if not (visible_gpus() or torch.cuda.is_available() or self.config.hardware.device == "cuda"):
             raise SkippedError("no GPU here, so only the installation is checked")
-        problem = outdated_driver()
-        if problem:
-            raise UserError(problem)
         self.device = choose_device("cuda")
         gpu = torch.cuda.get_device_properties(self.device)
         return (

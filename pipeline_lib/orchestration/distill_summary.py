@@ -1,11 +1,15 @@
-"""Say what a target ``distill_NAME`` is about to train, on which videos, and for how long."""
+"""Say what a target is about to train, on which videos, and how much time and disk space that takes."""
+
+import shutil
 
 from pipeline_lib.artifacts.manifest_summary import read_summary
 from pipeline_lib.config.distillations import PREFIX
 from pipeline_lib.config.experiments import IMPORTED
 from pipeline_lib.manifest.summarize import SPLIT, read_findings
-from pipeline_lib.orchestration.estimate import Limits, speed_range, workload
+from pipeline_lib.orchestration.estimate import remaining_cost
+from pipeline_lib.orchestration.replicate import Replicate
 from pipeline_lib.orchestration.reruns import Reruns
+from pipeline_lib.utils.errors import UserError
 
 
 def pending_distillations(reruns: Reruns) -> list[str]:
@@ -53,27 +57,43 @@ def describe_distillation(reruns: Reruns, dataset: str) -> str:
         f"Preset: {name} ({preset.description}). Change it with distillations.{dataset}.preset.",
         f"Model:  {baseline.trained.model.name} with `init_from: {init_from}`, "
         f"{recipe.steps:,} steps of {recipe.global_batch_size} clips.",
+        *_model_notes(baseline, plan.replicates(f"{PREFIX}{dataset}_teacher")[0]),
         " ".join([f"Split:  {videos} videos of {len(summary.classes)} classes{scope}.", *origin]),
         f"        {comparison}",
-        f"Time:   {_time_left(reruns, PREFIX + dataset)}.",
+        describe_cost(reruns),
     ]
     return "\n".join([*lines, *preset.notes])
 
 
-def _time_left(reruns: Reruns, target: str) -> str:
-    plan = reruns.plan
-    flags = reruns.flags
-    if flags.profile and not flags.is_local:
-        limits = Limits.of_profile(flags.profile)
-    else:
-        limits = Limits.of_machine(None, plan.configuration.hardware)
+def _model_notes(baseline: Replicate, teacher: Replicate) -> list[str]:
+    """Say so if the teacher is another network than the one that the user has chosen."""
+    model = baseline.trained.model
+    if teacher.trained.model.name == model.name:
+        return []
+    reason = "" if model.parsed_options.takes_flow else f", because `{model.name}` takes only RGB"
+    return [f"        The flow teacher is {teacher.trained.model.name}{reason}."]
 
-    rules = set(reruns.planned_jobs().values())
-    experiments = _pending_experiments(reruns)
-    estimates = []
-    for speeds in speed_range(plan, limits):
-        stages = [stage for stage in workload(plan, target, speeds) if stage.rule in rules]
-        stages = [stage for stage in stages if stage.stage != "training" or stage.what in experiments]
-        minutes = 24 * 60 * sum(limits.days(stage) or 0.0 for stage in stages)
-        estimates.append(f"{minutes / 60:.1f} h" if minutes > 90 else f"{max(1, round(minutes))} min")
-    return f"about {' to '.join(dict.fromkeys(estimates))} on {limits.about}"
+
+def describe_cost(reruns: Reruns) -> str:
+    """Describe the time and disk space that the pending jobs need, with a warning if the disk is too small."""
+    try:
+        cost = remaining_cost(reruns)
+    except (UserError, RuntimeError) as error:
+        # A Hub model may not be downloaded yet, and a plug-in's model may not run on the meta device.
+        return f"Time:   could not be estimated ({error})"
+    lines = [f"Time:   {cost.duration} on {cost.machine}.", f"        {cost.assumption}"]
+    if not cost.gigabytes:
+        return "\n".join(lines)
+
+    shards = reruns.layout.root.absolute() / "frames"
+    existing = next(folder for folder in (shards, *shards.parents) if folder.exists())
+    free_gigabytes = shutil.disk_usage(existing).free / 1e9
+    lines.append(
+        f"Disk:   about {max(cost.gigabytes, 0.1):,.1f} GB for frames and flow, of {free_gigabytes:,.1f} GB free."
+    )
+    if cost.gigabytes > free_gigabytes:
+        lines.append(
+            f"warning: The frames and flow will probably not fit in {reruns.layout.root}. Free some space, or set "
+            "`output` to a folder on a larger disk."
+        )
+    return "\n".join(lines)

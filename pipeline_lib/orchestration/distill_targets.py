@@ -27,7 +27,7 @@ from pipeline_lib.config.training import Recipe, merged
 from pipeline_lib.models.pretrained.sources import SOURCES
 from pipeline_lib.orchestration.checks.input_size import InputSize
 from pipeline_lib.utils.errors import UserError, nearest
-from pipeline_lib.utils.gpu import visible_gpus
+from pipeline_lib.utils.gpu import usable_gpus
 
 SMALL = "small"
 GPU = "gpu"
@@ -207,7 +207,7 @@ class _Template:
         if self.dataset in stored:
             return stored[self.dataset]
         device = flatten({"hardware": values.get("hardware")}).get("hardware.device", AUTO)
-        has_gpu = device == "cuda" or (device == AUTO and (self.on_gpu_cluster or visible_gpus()))
+        has_gpu = device == "cuda" or (device == AUTO and (self.on_gpu_cluster or usable_gpus()))
         return self.sources.chosen_presets.setdefault(self.dataset, GPU if has_gpu else SMALL)
 
     @cached_property

@@ -1,17 +1,17 @@
 """Estimate a target's jobs, disk space, CPU hours and GPU hours per stage.
 
 The amount of work comes from the configuration, the annotations and any existing manifests. Training time is derived
-from the model's MACs. GPU throughput comes from ``flowdistill doctor`` if it has been measured, and from an assumed
-range otherwise.
+from the model's MACs. GPU throughput comes from ``flowdistill doctor`` if it has been measured, and from the GPU's
+memory bandwidth otherwise.
 """
 
 import math
 from collections import Counter
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cache
 from pathlib import Path
-from typing import Any, Self
+from typing import NamedTuple, Self
 
 from pipeline_lib.artifacts.checksums import read_checked_json
 from pipeline_lib.artifacts.manifest_summary import read_summary
@@ -27,11 +27,13 @@ from pipeline_lib.datasets.matching import apply_filter
 from pipeline_lib.datasets.schema import all_keyframes
 from pipeline_lib.orchestration.plan import Plan
 from pipeline_lib.orchestration.replicate import Replicate
+from pipeline_lib.orchestration.reruns import Reruns
 from pipeline_lib.orchestration.runtime.profiles import find_profile_file, gpus_by_rule, open_profile
 from pipeline_lib.synthetic.videos import KEYFRAME_GAP
 from pipeline_lib.utils.cpu import cores as cores_here
 from pipeline_lib.utils.errors import UserError
-from pipeline_lib.utils.gpu import CORES_PER_GPU, visible_gpus
+from pipeline_lib.utils.gpu import CORES_PER_GPU, GpuStatus, gpu_status, usable_gpus
+from pipeline_lib.utils.suggestions import suggest
 
 PROBED_PER_CORE = 600.0
 """Probing throughput in 340×256 frames per second per core, measured on a server CPU."""
@@ -75,6 +77,8 @@ reaches 33% and 50%. S3D-G is limited by memory bandwidth, so both are far below
 host needs at least 54 ms to launch the kernels for 6 clips, which limits the H100 further. The data loader takes 35 to
 85 ms per clip of RGB and flow, depending on the CPU and on whether frames have to be resized.
 """
+A100_BANDWIDTH = 2039.0
+"""Memory bandwidth of an A100 80GB SXM in GB/s. For a GPU with less, ``GPU_RANGE`` is reduced in proportion."""
 
 
 @dataclass
@@ -209,7 +213,10 @@ def workload(plan: Plan, target: str, speeds: Speeds | None = None) -> list[Stag
         target: The name of the target. Training jobs that its experiments depend on are included.
         speeds: The throughput of a GPU, or None to estimate for CPUs.
     """
-    names = plan.experiments_of(target)
+    return _workload(plan, plan.experiments_of(target), speeds)
+
+
+def _workload(plan: Plan, names: Sequence[str], speeds: Speeds | None) -> list[StageCost]:
     replicates = required_trainings(plan.replicates(*names))
     motions: dict[tuple[str, str], set[str]] = {}
     frame_formats: dict[str, set[str]] = {}
@@ -426,7 +433,7 @@ class Limits:
     def of_machine(cls, cores: int | None, hardware: Hardware) -> Self:
         """Return the limits of the local machine. If it has no GPU, estimates assume one."""
         num_cores = cores or cores_here()
-        num_gpus = len(visible_gpus())
+        num_gpus = 0 if hardware.device == "cpu" else len(usable_gpus())
         training_rules = ("train_teacher", "train_baseline", "distill", "pretrain", "finetune")
         threads = dict.fromkeys(training_rules, hardware.num_threads)
         description = f"one machine of {num_cores} cores" + (f" and {num_gpus} GPUs" if num_gpus > 1 else "")
@@ -443,7 +450,7 @@ class Limits:
         path = find_profile_file(folder)
         if isinstance(jobs, int):
             return cls(jobs, None, threads, gpus, 0, f"{path} ({jobs} jobs at a time)")
-        return cls(None, cores_here(), threads, gpus, len(visible_gpus()), f"{path} (no job limit)")
+        return cls(None, cores_here(), threads, gpus, len(usable_gpus()), f"{path} (no job limit)")
 
     def days(self, stage: StageCost) -> float | None:
         """Estimate the wall-clock days of a stage, or return None if its hours are unknown."""
@@ -465,16 +472,100 @@ class Limits:
         return max(stage.cpu_hours / cores, stage.gpu_hours / (gpus * gpu_jobs)) / 24
 
 
-def measured_speeds(plan: Plan) -> dict[str, Any]:
-    """Return the ``gpu`` and the ``rates`` that ``flowdistill doctor`` has measured, or empty ``rates``."""
+class SpeedRange(NamedTuple):
+    """An optimistic and a pessimistic throughput for ``workload``, and a sentence that says what they assume."""
+
+    bounds: Sequence[Speeds | None]
+    assumption: str
+
+
+_ON_CPU = SpeedRange(
+    (None, None), f"This assumes that the jobs run on CPUs, at {GIGAFLOPS_PER_CORE:g} GFLOP/s per core."
+)
+
+
+def speed_range(plan: Plan, limits: Limits) -> SpeedRange:
+    """Return the throughput that ``flowdistill doctor`` has measured, or else the range that is expected."""
+    gpu = gpu_status() if limits.num_gpus else GpuStatus()
     path = plan.layout.speeds()
-    return dict(read_checked_json(path)) if path.exists() else {"rates": {}}
+    measured = read_checked_json(path) if path.exists() else {}
+    # The output folder may have been moved, and a hosted notebook may get another GPU each time.
+    rates = measured["rates"] if measured and gpu.name in ("", measured["gpu"]) else {}
 
-
-def speed_range(plan: Plan, limits: Limits) -> list[Speeds | None]:
-    """Return an optimistic and a pessimistic throughput for ``workload``. Both are None if the jobs run on CPUs."""
-    rates = measured_speeds(plan)["rates"]
     device = plan.configuration.hardware.device
     has_gpu = rates or limits.num_gpus or (limits.cores is None and any(limits.gpus.values()))
-    on_gpu = device == "cuda" or (device == "auto" and has_gpu)
-    return [replace(speeds, **rates) if on_gpu else None for speeds in GPU_RANGE]
+    if device == "cpu" or (device == "auto" and not has_gpu):
+        return _ON_CPU
+
+    scale = min(1.0, gpu.bandwidth / A100_BANDWIDTH) or 1.0
+    bounds = []
+    for speeds in GPU_RANGE:
+        expected = {"gpu_teraflops": scale * speeds.gpu_teraflops, "gpu_pairs": scale * speeds.gpu_pairs}
+        bounds.append(replace(speeds, **expected | rates))
+
+    if "gpu_teraflops" in rates:
+        return SpeedRange(bounds, f"This uses the rates that `flowdistill doctor` measured on {measured['gpu']}.")
+    assumption = "This assumes a GPU between an H100 and an A100."
+    if gpu.bandwidth:
+        teraflops = f"{bounds[1].gpu_teraflops:.0f} to {bounds[0].gpu_teraflops:.0f} TFLOP/s"
+        assumption = f"This assumes {teraflops} for the {gpu.name}, based on its memory bandwidth."
+    return SpeedRange(bounds, f"{assumption} `{suggest('doctor')}` measures your GPU.")
+
+
+@dataclass(frozen=True)
+class RemainingCost:
+    """The cost of the jobs that an invocation has yet to run.
+
+    Attributes:
+        hours: An optimistic and a pessimistic wall-clock time.
+        gigabytes: The size of the frames and flow that will be written.
+        machine: Where the jobs run.
+        assumption: A sentence about the throughput behind ``hours``.
+    """
+
+    hours: list[float]
+    gigabytes: float
+    machine: str
+    assumption: str
+
+    @property
+    def duration(self) -> str:
+        """The time in words, as in ``about 50 min to 1.6 h``."""
+        return "about " + " to ".join(dict.fromkeys(map(_format_hours, self.hours)))
+
+
+def _format_hours(hours: float) -> str:
+    if hours > 72:
+        return f"{hours / 24:,.0f} days"
+    return f"{hours:.1f} h" if hours > 1.5 else f"{max(1, round(60 * hours))} min"
+
+
+_STAGE_FOLDERS = {"manifest": "manifests", "training": "experiments", "evaluation": "evaluations"}
+
+
+def remaining_cost(reruns: Reruns) -> RemainingCost:
+    """Estimate the pending trainings and evaluations, and the pending jobs that they need, where they will run."""
+    plan = reruns.plan
+    flags = reruns.flags
+    hardware = plan.configuration.hardware
+    if flags.profile and not flags.is_local:
+        limits = Limits.of_profile(flags.profile)
+    else:
+        limits = Limits.of_machine(flags.cores, hardware)
+    # Rates that were measured on a GPU node say nothing about jobs that run here without a GPU.
+    lacks_gpu = flags.is_local and hardware.device == "auto" and not limits.num_gpus
+    bounds, assumption = _ON_CPU if lacks_gpu else speed_range(plan, limits)
+
+    pending = [name for name, rule in reruns.planned_jobs().items() if rule not in ("restore", "motion_strength")]
+    experiments = sorted({name.split("/")[1] for name in pending if name.startswith(("experiments/", "evaluations/"))})
+
+    def pending_fraction(stage: StageCost) -> float:
+        folder = f"{_STAGE_FOLDERS.get(stage.stage, stage.stage)}/{stage.what}/"
+        return min(1.0, sum(name.startswith(folder) for name in pending) / stage.jobs)
+
+    workloads = [_workload(plan, experiments, speeds) for speeds in bounds]
+    hours = []
+    for stages in workloads:
+        hours.append(24 * sum(pending_fraction(stage) * (limits.days(stage) or 0.0) for stage in stages))
+    gigabytes = sum(pending_fraction(stage) * stage.gigabytes for stage in workloads[0])
+    return RemainingCost(hours, gigabytes, limits.about, assumption)

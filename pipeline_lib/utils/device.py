@@ -1,5 +1,6 @@
 """Resolve ``hardware.device`` and the number of data loader workers for this machine."""
 
+import json
 import logging
 import os
 import re
@@ -9,7 +10,7 @@ import torch
 
 from pipeline_lib.utils.cpu import cores
 from pipeline_lib.utils.errors import UserError
-from pipeline_lib.utils.gpu import CORES_PER_GPU, installed_driver, visible_gpus
+from pipeline_lib.utils.gpu import CORES_PER_GPU, HOLDS_GPUS, GpuStatus, installed_driver, visible_gpus
 
 logger = logging.getLogger(__name__)
 
@@ -21,46 +22,65 @@ _WITHOUT_GPU = (
     "CUDA driver initialization failed, you might not have a CUDA gpu",
     "Torch not compiled with CUDA",
 )
+# Minimum drivers: docs.nvidia.com/deploy/cuda-compatibility/minor-version-compatibility.html, Table 1.
+_DRIVER_ADVICE = (
+    "The build for CUDA 13 needs driver 580, and the one for CUDA 12.6 needs driver 525. Restart the machine if its "
+    "driver was just updated"
+)
 
 
 def _unusable() -> str:
-    """Explain why torch cannot use this machine's GPU; return "" if it can or there is none."""
-    reason = ""
+    """Explain why torch cannot use this machine's GPUs; return "" if it can or there are none."""
     if torch.cuda.is_available():
-        # For a GPU that is too old, torch only warns at this point and then fails at the first kernel.
-        compiled = [int(number) for number in re.findall(r"sm_(\d+)", " ".join(torch.cuda.get_arch_list()))]
-        major, minor = torch.cuda.get_device_capability()
-        if 10 * major + minor < min(compiled, default=0):
-            reason = f"it was not built for {torch.cuda.get_device_name()}, compute capability {major}.{minor}"
-    else:
-        try:
-            torch.cuda.init()  # type: ignore[no-untyped-call]
-        except (RuntimeError, AssertionError) as error:
-            message = str(error)
-            if not message.startswith(_WITHOUT_GPU) or visible_gpus():
-                # The driver's own error comes last: "… cudaGetDeviceCount(). … Error 803: …".
-                start = message.find("Error ")
-                reason = message[start:] if start > 0 else message.partition(". ")[0]
-    return _with_requirements(reason) if reason else ""
+        problems = [_missing_kernels(index) for index in range(torch.cuda.device_count())]
+        problem = next(filter(None, problems), "")
+        if problem and not all(problems):
+            problem += ". To use only the other GPUs, list them in CUDA_VISIBLE_DEVICES"
+        return problem
+
+    try:
+        torch.cuda.init()  # type: ignore[no-untyped-call]
+    except (RuntimeError, AssertionError) as error:
+        message = str(error)
+        if not message.startswith(_WITHOUT_GPU) or visible_gpus():
+            # The driver's own error comes last: "… cudaGetDeviceCount(). … Error 803: …".
+            start = message.find("Error ")
+            return _explain(message[start:] if start > 0 else message.partition(". ")[0], _DRIVER_ADVICE)
+    return ""
 
 
-def _with_requirements(reason: str) -> str:
-    """Extend an error message with the installed driver and torch build, and with the driver that each build needs."""
+def _missing_kernels(index: int) -> str:
+    """Explain that torch was not built for a GPU, or return "". torch only warns, and fails at the first kernel."""
+    major, minor = torch.cuda.get_device_capability(index)
+    capability = 10 * major + minor
+    architectures = " ".join(torch.cuda.get_arch_list())
+    binaries = [int(number) for number in re.findall(r"sm_(\d+)", architectures)]
+    ptx = [int(number) for number in re.findall(r"compute_(\d+)", architectures)]
+
+    # A binary runs on later GPUs of the same major version, and the driver compiles PTX for any later GPU.
+    has_binary = any(10 * major <= number <= capability for number in binaries)
+    has_ptx = any(number <= capability for number in ptx)
+    if has_binary or has_ptx or not binaries:
+        return ""
+    reason = f"it was not built for {torch.cuda.get_device_name(index)}, compute capability {major}.{minor}"
+    if capability < min(binaries):
+        return _explain(reason, "Install the build for CUDA 12.6, which supports older GPUs")
+    return _explain(reason, "Install a build for a newer version of CUDA")
+
+
+def _explain(reason: str, advice: str) -> str:
+    """Format why torch cannot use the GPU, with the installed driver and torch build."""
     build = f"CUDA {torch.version.cuda}" if torch.version.cuda else "the CPU only"
-    # Minimum drivers: docs.nvidia.com/deploy/cuda-compatibility/minor-version-compatibility.html, Table 1.
     return (
         f"torch cannot use the GPU here ({reason}). NVIDIA driver: {installed_driver() or 'not found'}; torch "
-        f"{torch.__version__} is built for {build}. The build for CUDA 13 needs driver 580, and the one for CUDA 12.6 "
-        "needs driver 525 (docs/cluster-reference.md). Restart the machine if its driver was just updated"
+        f"{torch.__version__} is built for {build}. {advice} (docs/cluster-reference.md)"
     )
 
 
 def _was_given_gpus() -> bool:
-    """Return whether SLURM, the workflow or the user has assigned GPUs to this process."""
-    # Outside of a cluster, a user who installed the CPU build of torch evidently wants to run on the CPU.
-    if torch.version.cuda is None and "SLURM_JOB_ID" not in os.environ:
-        return False
-    return bool(os.environ.get("CUDA_VISIBLE_DEVICES") and visible_gpus())
+    """Return whether SLURM or the workflow has reserved GPUs for this process."""
+    is_scheduled = "SLURM_JOB_ID" in os.environ or HOLDS_GPUS in os.environ
+    return bool(is_scheduled and os.environ.get("CUDA_VISIBLE_DEVICES") and visible_gpus())
 
 
 def choose_device(name: str, *, without_gpu: Literal["refuse", "warn"] = "refuse") -> torch.device:
@@ -82,9 +102,10 @@ def choose_device(name: str, *, without_gpu: Literal["refuse", "warn"] = "refuse
         return torch.device("cuda")
 
     if without_gpu == "refuse" and (name == "cuda" or _was_given_gpus()):
-        request = "hardware.device: cuda" if name == "cuda" else "This job was given a GPU"
-        problem = unusable or _with_requirements("no GPU is visible")
-        raise UserError(f"{request}, but {problem}. To run on the CPU, set hardware.device: cpu (or --device cpu).")
+        request = "The device `cuda` was requested" if name == "cuda" else "This job was given a GPU"
+        problem = unusable or _explain("no GPU is visible", _DRIVER_ADVICE)
+        remedy = "use the device `cpu` instead" if name == "cuda" else "request no GPU, or set CUDA_VISIBLE_DEVICES=-1"
+        raise UserError(f"{request}, but {problem}. To run on the CPU, {remedy}.")
     if name == "cuda" or unusable:
         problem = unusable or "hardware.device: cuda, but no CUDA device here"
         logger.warning(f"warning: {problem}: running on the CPU")
@@ -104,3 +125,17 @@ def loader_workers(asked: int | None, device: torch.device, num_processes: int =
     if device.type == "cpu":
         return asked or 0
     return max(1, min(CORES_PER_GPU, cores() // num_processes) - 1) if asked is None else asked
+
+
+def _probe() -> GpuStatus:
+    """Compute the answer of ``gpu_status``. This allocates no GPU memory, so it also works while the GPU is busy."""
+    problem = _unusable()
+    if problem:
+        return GpuStatus(problem)
+    gpu = torch.cuda.get_device_properties(0)
+    # The clock is in kHz and the bus width in bits, and there are two transfers per cycle.
+    return GpuStatus(name=gpu.name, bandwidth=2 * gpu.memory_clock_rate * gpu.memory_bus_width / 8 / 1e6)
+
+
+if __name__ == "__main__":
+    print(json.dumps(_probe()._asdict()))

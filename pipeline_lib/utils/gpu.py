@@ -8,8 +8,8 @@ On a cluster the scheduler allocates GPUs instead.
 GPUs are selected by UUID, because nvidia-smi numbers them by PCI bus while CUDA puts the fastest first.
 """
 
-import ctypes
 import errno
+import json
 import os
 import random
 import re
@@ -18,10 +18,10 @@ import subprocess
 import sys
 import time
 from collections.abc import Mapping
-from importlib.metadata import PackageNotFoundError, version
 from itertools import takewhile
 from typing import NamedTuple, NoReturn
 
+from pipeline_lib.utils.caches import python_environment
 from pipeline_lib.utils.errors import UserError
 
 # The hardware that a job runs on is not part of its cache key.
@@ -32,6 +32,12 @@ CORES_PER_GPU = 17
 
 GPU_WARNING = "FLOWDISTILL_GPU_WARNING"
 """The environment variable with a warning that the job logs, because only the job's warnings reach the terminal."""
+
+HOLDS_GPUS = "FLOWDISTILL_HOLDS_GPUS"
+"""The environment variable that tells a job that the workflow has reserved its GPUs."""
+
+GPU_STATUS = "FLOWDISTILL_GPU_STATUS"
+"""The environment variable in which subprocesses inherit the result of ``gpu_status``."""
 
 # A GPU with more memory in use is considered busy. A desktop environment alone stays below this limit.
 _IDLE_MIB = 2048
@@ -99,27 +105,44 @@ def installed_driver() -> str:
     return match[0] if match else ""
 
 
-def outdated_driver() -> str | None:
-    """Return a warning if the NVIDIA driver is known to be too old for this torch build, else None.
+class GpuStatus(NamedTuple):
+    """What PyTorch reports about this machine's GPU.
 
-    Unlike ``choose_device`` it does not import torch, so the workflow can warn before any job starts.
+    Attributes:
+        problem: Why PyTorch cannot use it and what to do, or "" if it can or there is no GPU.
+        name: Its model, or "" if that is unknown.
+        bandwidth: Its memory bandwidth in GB/s, or 0 if that is unknown.
     """
-    try:
-        # A build such as 2.12.1+cu126 may have replaced the default one, whose CUDA runtime then stays installed.
-        build = re.search(r"\+cu(\d\d)", version("torch"))
-        needed = int(build[1] if build else version("nvidia-cuda-runtime").partition(".")[0])
-        driver = ctypes.CDLL("libcuda.so.1")
-    except (PackageNotFoundError, OSError):
-        return None
-    driver_version = ctypes.c_int()
-    driver.cuDriverGetVersion(ctypes.byref(driver_version))
-    major, minor = divmod(driver_version.value // 10, 100)
-    if major >= needed:
-        return None
-    return (
-        f"torch sees no GPU here: it is built for CUDA {needed}, but the driver supports at most {major}.{minor}. "
-        f"Update the driver, or install torch for CUDA {major}"
-    )
+
+    problem: str = ""
+    name: str = ""
+    bandwidth: float = 0.0
+
+
+def gpu_status() -> GpuStatus:
+    """Ask PyTorch about the visible GPUs, once for a command and all its subprocesses.
+
+    This uses a subprocess, because a process that has initialized CUDA cannot fork workers that use it.
+    """
+    uuids = set(visible_gpus().values())
+    if not uuids:
+        return GpuStatus()
+
+    known = json.loads(os.environ.get(GPU_STATUS, "{}"))
+    # A cluster job inherits the variable from a machine with other GPUs.
+    if not uuids.issubset(known.get("uuids", ())):
+        command = [sys.executable, "-m", "pipeline_lib.utils.device"]
+        probe = subprocess.run(command, env=python_environment(), capture_output=True, text=True, check=False)
+        # If torch does not even load here, it still may in the jobs' conda environment, and they check their GPU too.
+        status = {} if probe.returncode else json.loads(probe.stdout.splitlines()[-1])
+        known = {"uuids": sorted(uuids), "status": status}
+        os.environ[GPU_STATUS] = json.dumps(known)
+    return GpuStatus(**known["status"])
+
+
+def usable_gpus() -> dict[str, str]:
+    """Return ``visible_gpus``, or none if PyTorch cannot use them."""
+    return {} if gpu_status().problem else visible_gpus()
 
 
 def _lock(uuid: str) -> int | None:
@@ -208,6 +231,7 @@ def main(words: list[str]) -> NoReturn:
         print(f"error: {error}", file=sys.stderr)
         sys.exit(2)
     os.environ["CUDA_VISIBLE_DEVICES"] = ",".join(visible[name] for name in held)
+    os.environ[HOLDS_GPUS] = "1"
     # torchrun's default for --nproc-per-node.
     os.environ["PET_NPROC_PER_NODE"] = str(len(held))
     print(f"GPU {', '.join(held)} of {', '.join(visible)}", file=sys.stderr, flush=True)

@@ -1,13 +1,16 @@
 """Fake the GPU list of ``nvidia-smi``. torch still sees no GPU, so all computation runs on the CPU."""
 
+import json
 import os
 from pathlib import Path
 
 import pytest
 
+from pipeline_lib.utils.gpu import GPU_STATUS, visible_gpus
 
-def pretend_gpus(folder: Path, patch: pytest.MonkeyPatch, *names: str) -> None:
-    """Make ``nvidia-smi`` print these GPUs, each given as ``INDEX, UUID``.
+
+def pretend_gpus(folder: Path, patch: pytest.MonkeyPatch, *names: str, **status: object) -> None:
+    """Make ``nvidia-smi`` print these GPUs, each given as ``INDEX, UUID``, and give them this ``GpuStatus``.
 
     The process ID is appended to each UUID, because GPU reservations are shared by the whole machine.
     """
@@ -17,3 +20,4 @@ def pretend_gpus(folder: Path, patch: pytest.MonkeyPatch, *names: str) -> None:
     program.chmod(0o755)
     patch.setenv("PATH", f"{program.parent}:{os.environ['PATH']}")
     patch.delenv("CUDA_VISIBLE_DEVICES", raising=False)
+    patch.setenv(GPU_STATUS, json.dumps({"uuids": list(visible_gpus().values()), "status": status}))

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 from fake_gpus import pretend_gpus
+from simulated_gpu import environment
 from small_project import Project
 
 pytestmark = pytest.mark.slow
@@ -19,6 +20,7 @@ def machine(sources: Project, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -
     pretend_gpus(tmp_path, monkeypatch, "0, GPU-a", "1, GPU-b")
     project = sources.copy(tmp_path / "project")
     project.edit("pipeline_lib/utils/device.py", " or _was_given_gpus()", "")
+    project.edit("pipeline_lib/orchestration/checks/preflight.py", "self._check_triton(flow_jobs)", "pass")
     return project
 
 
@@ -57,18 +59,35 @@ def test_each_job_gets_its_own_gpus(machine: Project) -> None:
     assert "pipeline_lib.utils.gpu" not in machine.plan(training, options=("--printshellcmds",)).text
 
 
-def test_an_outdated_driver_is_reported_before_falling_back_to_the_cpu(machine: Project) -> None:
-    # Replace the call into the driver library with the version that an old driver returns.
-    machine.edit("pipeline_lib/utils/gpu.py", 'ctypes.CDLL("libcuda.so.1")', "ctypes.CDLL(None)")
-    machine.edit(
-        "pipeline_lib/utils/gpu.py",
-        "driver.cuDriverGetVersion(ctypes.byref(driver_version))",
-        "driver_version.value = 12040",
-    )
-    training = "output/experiments/teacher_demo/1-0/weights.safetensors"
-    text = machine.plan(training, options=("--printshellcmds",)).text
-    assert len(re.findall(r"CUDA \d+.*driver.*12\.4", text)) == 1
-    assert "pipeline_lib.utils.gpu" not in text
+FLOW_SHARD = "output/motion/synthetic/short64_native/tvl1_small/000.h5"
+
+
+@pytest.fixture
+def simulated(sources: Project, tmp_path: Path):
+    """Return a function that builds a flow shard with ``flowdistill run`` on a simulated GPU."""
+    project = sources.copy(tmp_path / "project")
+
+    def run(*options: str, **variables: str) -> tuple[str, Path]:
+        command = [sys.executable, "-m", "flowdistill", "run", FLOW_SHARD, "--configfile", "small.yaml", *options]
+        variables = os.environ | environment(values=False) | variables
+        done = subprocess.run(command, cwd=project.folder, env=variables, capture_output=True, text=True, check=False)
+        assert (done.returncode == 0) == (project.folder / FLOW_SHARD).exists(), done.stdout + done.stderr
+        return done.stdout + done.stderr, project.folder
+
+    return run
+
+
+def test_a_gpu_that_is_too_old_is_reported_once_and_the_cpu_is_used(simulated) -> None:
+    text, folder = simulated(SIMULATED_GPU_MAJOR="6")
+    assert text.count("compute capability 6.0") == 1 and (folder / FLOW_SHARD).exists(), text
+
+
+def test_a_missing_compiler_stops_the_run_before_its_first_job(simulated, tmp_path: Path) -> None:
+    without_compiler = {"CC": "/missing/gcc", "TRITON_CACHE_DIR": str(tmp_path / "triton")}
+    text, folder = simulated(**without_compiler)
+    assert "C compiler" in text and "--device cpu" in text and not (folder / "output/frames").exists(), text
+    text, _ = simulated("--device", "cpu", **without_compiler)
+    assert (folder / FLOW_SHARD).exists(), text
 
 
 def test_flow_extraction_starts_before_all_frames_are_extracted(

@@ -36,8 +36,9 @@ CREATES(cublasCreate_v2) CREATES(cublasLtMatmulDescCreate) CREATES(cublasLtMatmu
 CREATES(cublasLtMatrixLayoutCreate) CREATES(cudnnCreate) CREATES(cudnnCreateTensorDescriptor)
 
 /* Devices: as many as CUDA_VISIBLE_DEVICES names, by index or as GPU-0 to GPU-7, with SIMULATED_GPU_MIB of memory each.
-   SIMULATED_GPU_MAJOR sets their compute capability. */
+   SIMULATED_GPU_MAJOR sets their compute capability. The memory is as fast as an H100's, or a T4's before Ampere. */
 static int major_version(void) { return atoi(getenv("SIMULATED_GPU_MAJOR") ?: "9"); }
+static int bus_width(void) { return major_version() < 8 ? 256 : 5120; }
 static size_t total_bytes(void) { return (size_t)atol(getenv("SIMULATED_GPU_MIB")) << 20; }
 int cudaGetDeviceCount(int *count) {
   const char *names = getenv("CUDA_VISIBLE_DEVICES");
@@ -58,7 +59,7 @@ int cudaGetDeviceProperties(struct cudaDeviceProp *properties) {
       .maxThreadsPerBlock = 1024, .maxThreadsPerMultiProcessor = 2048, .maxBlocksPerMultiProcessor = 32,
       .maxThreadsDim = {1024, 1024, 64}, .maxGridSize = {INT32_MAX, 65535, 65535}, .regsPerBlock = 65536,
       .regsPerMultiprocessor = 65536, .sharedMemPerBlock = 49152, .sharedMemPerBlockOptin = 232448,
-      .sharedMemPerMultiprocessor = 232448, .l2CacheSize = 50 << 20, .unifiedAddressing = 1};
+      .sharedMemPerMultiprocessor = 232448, .l2CacheSize = 50 << 20, .unifiedAddressing = 1, .memoryBusWidth = bus_width()};
   return 0;
 }
 int cudaDeviceGetAttribute(int *value, int attribute) {
@@ -68,6 +69,8 @@ int cudaDeviceGetAttribute(int *value, int attribute) {
       [cudaDevAttrMaxGridDimX] = INT32_MAX, [cudaDevAttrMaxRegistersPerBlock] = 65536,
       [cudaDevAttrMaxSharedMemoryPerBlock] = 49152, [cudaDevAttrMaxSharedMemoryPerBlockOptin] = 232448};
   *value = values[attribute];
+  if (attribute == cudaDevAttrMemoryClockRate) *value = major_version() < 8 ? 5001000 : 2619000;
+  if (attribute == cudaDevAttrGlobalMemoryBusWidth) *value = bus_width();
   return 0;
 }
 int cuDeviceGetAttribute(int *value, int attribute) { return cudaDeviceGetAttribute(value, attribute); }
@@ -181,7 +184,7 @@ typedef struct { char path[128]; } Id;
 typedef struct { pthread_barrier_t barrier; _Atomic int is_ready; size_t calls[8]; char slots[8][SLOT]; } Shared;
 typedef struct { int size, rank; Shared *shared; } Comm;
 static const int TYPE_SIZE[] = {1, 1, 4, 4, 8, 8, 2, 4, 8, 2}; /* int8, uint8, int32, …, half, float, double, bfloat16 */
-int ncclGetUniqueId(Id *id) { return sprintf(id->path, "/tmp/simulated-nccl-%d-%ld", getpid(), ++last_handle) < 0; }
+int ncclGetUniqueId(Id *id) { return sprintf(id->path, "/tmp/simulated-nccl-%d-%ld", getpid(), last_handle += 64) < 0; }
 int ncclCommInitRankConfig(Comm **comm, int size, Id id, int rank) {
   int file = open(id.path, O_RDWR | O_CREAT, 0600);
   if (ftruncate(file, sizeof(Shared))) return INVALID_USAGE;

@@ -102,7 +102,7 @@ class TVL1OnGPU(MotionMethod):
             raise
 
 
-def _start_triton() -> None:
+def start_triton() -> None:
     """Initialize Triton's driver, which compiles its launcher once per user, or raise ``UserError``."""
     try:
         from triton.runtime import driver
@@ -112,7 +112,7 @@ def _start_triton() -> None:
         ) from error
     try:
         driver.active.get_current_device()
-    except (RuntimeError, CalledProcessError) as error:
+    except (RuntimeError, OSError, CalledProcessError) as error:
         raise UserError(
             f"TV-L1 on a GPU needs a C compiler and Python's headers, with which Triton starts its kernels ({error}). "
             "Install them (on Debian: gcc and python3-dev), or set hardware.device: cpu (or --device cpu)."
@@ -131,6 +131,6 @@ def create(kind: Motion, device: torch.device, num_threads: int) -> MotionMethod
         UserError: On a GPU, if Triton or its C compiler is missing.
     """
     if device.type == "cuda" and kind.uses_gpu:
-        _start_triton()
+        start_triton()
         return TVL1OnGPU(kind, device)
     return TVL1OnCPU(kind, torch.device("cpu"), num_threads)

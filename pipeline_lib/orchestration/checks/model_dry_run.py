@@ -27,7 +27,6 @@ from pipeline_lib.orchestration.checks.input_size import InputSize
 from pipeline_lib.orchestration.runtime.snapshot import local_plugins
 from pipeline_lib.plugins import load_plugins
 from pipeline_lib.training.train import build_objective
-from pipeline_lib.utils.device import choose_device
 from pipeline_lib.utils.errors import UserError
 
 # These errors do not depend on the input. Any other error may be due to the dummy data or to the missing GPU.
@@ -39,13 +38,16 @@ class _NotDownloadedError(Exception):
     """A Hub model cannot be checked. A dry run downloads nothing, and otherwise the download reports the error."""
 
 
-def check_training(spec: TrainingSpec, protocols: Mapping[str, EvalConfig], num_classes: int | None) -> None:
+def check_training(spec: TrainingSpec, protocols: Mapping[str, EvalConfig], num_classes: int | None) -> list[str]:
     """Check that an experiment's model accepts its clips, and that its loss can be computed.
 
     Args:
         spec: The spec of the training job.
         protocols: The experiment's evaluation protocols by name.
         num_classes: The number of classes in the dataset, or None if its manifest has not been built yet.
+
+    Returns:
+        Warnings about the model.
 
     Raises:
         UserError: If the training or one of its evaluations would fail. Plug-ins can raise any other error.
@@ -70,6 +72,15 @@ def check_training(spec: TrainingSpec, protocols: Mapping[str, EvalConfig], num_
     is_plain_distillation = spec.objective.name == "distillation" and not hasattr(module, "adapter")
     if is_plain_distillation or spec.objective.name in PLUGINS["objective"]:
         _try_loss(objective, student, teacher)
+
+    # Of the Hub's models, only those for video have a number of frames.
+    if spec.model.name == "hub" and not student.input.num_frames:
+        return [
+            f"{spec.model.options['backbone']} is an image model. Its features are averaged over the frames, so it "
+            "ignores their order, and cannot learn the direction of a motion. For that, choose a video model "
+            "(docs/models.md)."
+        ]
+    return []
 
 
 def _require_download(name: str) -> None:
@@ -121,7 +132,8 @@ def _try_loss(objective: TrainingObjective, student: VideoNetwork, teacher: Vide
         ) from error
 
 
-def _check(request: Mapping[str, Any]) -> None:
+def _check(request: Mapping[str, Any]) -> list[str]:
+    """Check one request, and return its warnings."""
     section = request["key"].partition(".")[0]
     if "file" in request:
         from pipeline_lib.models.pretrained.importer import convert_file
@@ -129,12 +141,11 @@ def _check(request: Mapping[str, Any]) -> None:
         convert_file(Path(request["file"]), ModelConfig.model_validate_json(request["spec"]))
     elif section == "experiments":
         protocols = {name: EvalConfig.model_validate_json(text) for name, text in request["protocols"].items()}
-        check_training(TrainingSpec.model_validate_json(request["spec"]), protocols, request["num_classes"])
+        return check_training(TrainingSpec.model_validate_json(request["spec"]), protocols, request["num_classes"])
     elif section == "hardware":
-        try:
-            choose_device("cuda")
-        except UserError as error:
-            raise UserError(str(error).replace("hardware.device: cuda", "this target needs a GPU", 1)) from None
+        from pipeline_lib.motion.tvl1.method import start_triton
+
+        start_triton()
     elif section == "motions":
         from pipeline_lib.motion.base import create_method
 
@@ -148,6 +159,7 @@ def _check(request: Mapping[str, Any]) -> None:
         if isinstance(detector, HubDetector):
             _require_download(detector.model)
         load_detector(detector, "cpu")
+    return []
 
 
 def _findings(requests: Sequence[Mapping[str, Any]]) -> tuple[list[str], list[str]]:
@@ -156,7 +168,7 @@ def _findings(requests: Sequence[Mapping[str, Any]]) -> tuple[list[str], list[st
     warnings = []
     for request in requests:
         try:
-            _check(request)
+            warnings += _check(request)
         except _NotDownloadedError as error:
             warnings.append(f"{request['key']} was not checked, because {error}.")
         except Exception as error:

@@ -19,7 +19,7 @@ from pipeline_lib.artifacts.provenance import read_metadata
 from pipeline_lib.artifacts.tables import read_table
 from pipeline_lib.config.errors import combine_errors
 from pipeline_lib.config.experiments import IMPORTED, Experiment
-from pipeline_lib.config.motions import PrecomputedParameters
+from pipeline_lib.config.motions import METHODS, PrecomputedParameters
 from pipeline_lib.config.proposals import BoxFile, HubDetector, TorchvisionDetector
 from pipeline_lib.config.stage_modules import training_modules
 from pipeline_lib.download.summary import describe_failures
@@ -28,13 +28,14 @@ from pipeline_lib.manifest.summarize import one_line, read_findings
 from pipeline_lib.models.pretrained.sources import SOURCES
 from pipeline_lib.orchestration.checks.config_references import check_experiments
 from pipeline_lib.orchestration.checks.pretrained import check_starts, fetch_named_weights, unfetchable_weights
+from pipeline_lib.orchestration.estimate import remaining_cost
 from pipeline_lib.orchestration.replicate import Replicate
 from pipeline_lib.orchestration.reruns import Reruns
 from pipeline_lib.orchestration.runtime.invocations import active_invocations, check_conflicts, workflow_record
 from pipeline_lib.orchestration.runtime.profiles import gpus_by_rule
 from pipeline_lib.utils.caches import local_disk_folder, python_environment
 from pipeline_lib.utils.errors import UserError, first_few
-from pipeline_lib.utils.gpu import outdated_driver, visible_gpus
+from pipeline_lib.utils.gpu import gpu_status, usable_gpus
 from pipeline_lib.utils.suggestions import suggest
 from pipeline_lib.video.content import read_shard_list
 from pipeline_lib.video.flow_folders import check_recorded_flow
@@ -42,9 +43,15 @@ from pipeline_lib.video.flow_folders import check_recorded_flow
 # The smallest clips in the papers are those of R(2+1)D: 8 frames of 112×112 pixels, cropped from 128×171.
 _PAPER_CLIP_PIXELS = 8 * 112**2
 _PAPER_SHORT_SIDE = 128
-# Fine-tuning D3D on UCF101 reads about twice this many pixels. The demos and `trial` read far fewer.
-_MAX_PIXELS_ON_CPU = 1e11
-_USE_CPU = "To run on the CPU anyway, set `device: cpu` under `hardware` in your configuration."
+# R(2+1)D-18 trains on this many pixels in about 8 hours on two cores. Below it, the estimate is not worth its seconds.
+_LONG_TRAINING_PIXELS = 1e9
+_MAX_HOURS_ON_CPU = 48
+_NO_GPU = "No usable GPU was found on this machine"
+_FIND_GPU = "Check that `nvidia-smi` works, or submit the jobs to a cluster with --profile (docs/cluster.md)."
+_USE_CPU = (
+    "To run on the CPU anyway, pass --device cpu to flowdistill, or set `device: cpu` under `hardware` in your "
+    "configuration."
+)
 
 
 class _NetworkJob(NamedTuple):
@@ -91,6 +98,11 @@ class Preflight:
         problems += self._model_problems(self._model_requests(names, jobs))
         if problems:
             raise combine_errors(problems)
+        self._check_cpu_time()
+
+    def has_large_trainings(self) -> bool:
+        """Return whether a pending training has clips of the papers' size."""
+        return any(_clip_pixels(replicate) >= _PAPER_CLIP_PIXELS for replicate in self._trainings())
 
     def warn_about_missing_weights(self) -> None:
         """Warn about the initial weights that ``fetch_weights`` will not be able to download."""
@@ -191,7 +203,7 @@ class Preflight:
         except UserError as error:
             self._refuse_to_start(str(error))
         if hardware.device != "cpu":
-            self._check_gpus(names, jobs, trainings)
+            self._check_gpus(names, jobs)
 
     def _check_sync_bn(self, replicate: Replicate) -> None:
         """Check that each GPU gets at least one clip of every synchronized BatchNorm batch."""
@@ -209,8 +221,8 @@ class Preflight:
         if problem:
             raise UserError(f"experiments.{replicate.experiment}: {problem} The number of GPUs comes from {setting}.")
 
-    def _check_gpus(self, names: Sequence[str], jobs: Sequence[_NetworkJob], trainings: Sequence[Replicate]) -> None:
-        """Raise ``UserError`` if paper-scale jobs would silently fall back to the CPU."""
+    def _check_gpus(self, names: Sequence[str], jobs: Sequence[_NetworkJob]) -> None:
+        """Raise ``UserError`` if jobs would fail on the GPU, or if paper-scale jobs would leave it unused."""
         large_jobs = [job.replicate.experiment for job in jobs if _clip_pixels(job.replicate) >= _PAPER_CLIP_PIXELS]
         flow_jobs = [name for name in names if self.reruns.rule(name) in ("extract_motion", "extract_motion_later")]
         for name in flow_jobs:
@@ -218,35 +230,48 @@ class Preflight:
                 large_jobs.append(name.rpartition("/")[0])
         requires_gpu = self.config.hardware.device == "cuda" and bool(jobs or flow_jobs)
 
-        if visible_gpus():
-            problem = outdated_driver()
-            if problem and (large_jobs or requires_gpu):
-                raise UserError(f"{problem} (docs/cluster-reference.md). {_USE_CPU}")
-            if problem:
-                self._warn(f"{problem}. Until then, jobs run on the CPU.")
-            elif large_jobs and not self.reruns.flags.is_dry_run:
-                # Only torch itself can tell whether it was built for this kind of GPU.
-                for problem in self._model_problems([{"key": "hardware.device", "spec": "{}"}]):
-                    raise UserError(problem)
+        problem = gpu_status().problem
+        if problem and (large_jobs or requires_gpu):
+            self._refuse_to_start(f"{problem}. {_USE_CPU}")
+        elif problem:
+            self._warn(f"{problem}. Until then, jobs run on the CPU.")
+        elif usable_gpus():
+            self._check_triton(flow_jobs)
+        elif requires_gpu:
+            self._refuse_to_start(f"{_NO_GPU}, and hardware.device is cuda. {_FIND_GPU} {_USE_CPU}")
+
+    def _check_triton(self, flow_jobs: Sequence[str]) -> None:
+        """Check that Triton can start, if one of these GPU jobs computes TV-L1."""
+        motions = [self.config.motions[name.split("/")[3]] for name in flow_jobs]
+        if any(METHODS["tvl1"] in motion.methods for motion in motions) and not self.reruns.flags.is_dry_run:
+            for problem in self._model_problems([{"key": "hardware.device"}]):
+                raise UserError(problem)
+
+    def _check_cpu_time(self) -> None:
+        """Refuse to train on the CPU for days, unless the user has asked for the CPU."""
+        flags = self.reruns.flags
+        if not flags.is_local or self.config.hardware.device != "auto" or usable_gpus():
+            return
+        if sum(map(self._training_pixels, self._trainings())) < _LONG_TRAINING_PIXELS:
+            return
+        if flags.is_dry_run:
+            # Counting the videos and the MACs would double the time of a dry run.
+            if self.has_large_trainings():
+                self._warn(f"{_NO_GPU}, and these models may be too large to train on a CPU. {_FIND_GPU} {_USE_CPU}")
             return
 
-        too_long = [
-            replicate.experiment for replicate in trainings if self._training_pixels(replicate) > _MAX_PIXELS_ON_CPU
-        ]
-        if too_long or requires_gpu:
-            reason = f"{too_long[0]} is too large to train on a CPU" if too_long else "hardware.device is cuda"
-            self._refuse_to_start(
-                f"No GPU was found on this machine, and {reason}. Check that `nvidia-smi` works, or submit the jobs to "
-                f"a cluster with --profile (docs/cluster.md). {_USE_CPU}"
-            )
+        try:
+            cost = remaining_cost(self.reruns)
+        except (UserError, RuntimeError) as error:
+            self._warn(f"{_NO_GPU}, and the time on the CPU could not be estimated ({error}).")
+            return
+        if min(cost.hours) > _MAX_HOURS_ON_CPU:
+            raise UserError(f"{_NO_GPU}, and the jobs would take {cost.duration} on its CPU. {_FIND_GPU} {_USE_CPU}")
 
     def _training_pixels(self, replicate: Replicate) -> float:
-        recipe = replicate.recipe
-        if recipe.epochs is None:
-            return recipe.num_steps * recipe.global_batch_size * _clip_pixels(replicate)
         # The manifest may not exist yet, but the number of shards is close to the square root of its size.
-        num_videos = self.config.datasets[replicate.dataset].shards ** 2
-        return recipe.epochs * num_videos * _clip_pixels(replicate)
+        recipe = replicate.recipe.in_steps(self.config.datasets[replicate.dataset].shards ** 2)
+        return recipe.num_steps * recipe.global_batch_size * _clip_pixels(replicate)
 
     # The data
 

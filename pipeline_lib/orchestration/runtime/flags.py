@@ -102,6 +102,7 @@ class Flags:
         is_quiet: Whether ``--quiet`` suppresses progress reports.
         is_local: Whether the jobs are known to run on this machine rather than on a cluster.
         profile: The file of the profile that ``--profile`` names, if it can be found.
+        cores: The number of ``--cores``, or None for all.
     """
 
     words: tuple[str, ...] = ()
@@ -116,6 +117,7 @@ class Flags:
     is_quiet: bool = False
     is_local: bool = False
     profile: Path | None = None
+    cores: int | None = None
 
     @property
     def is_partial(self) -> bool:
@@ -188,6 +190,7 @@ def read_flags(argv: Sequence[str]) -> Flags:
         is_quiet=_is_quiet(options.quiet),
         is_local=options.executor == "local" and not has_unread_profile,
         profile=profile_file,
+        cores=int(options.cores) if str(options.cores).isdigit() else None,
     )
 
 
@@ -235,6 +238,7 @@ def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(add_help=False)
     parser.add_argument("--profile", default=os.environ.get("SNAKEMAKE_PROFILE"))
     parser.add_argument("--workflow-profile")
+    parser.add_argument("--cores", "-c", nargs="?")
     parser.add_argument("--executor", "-e", default="local")
     parser.add_argument("--dry-run", "--dryrun", "-n", action="store_true")
     parser.add_argument("--until", "-U", nargs="*", default=[])
@@ -304,6 +308,7 @@ def split_config_options(words: Sequence[str]) -> tuple[argparse.Namespace, dict
     parser.add_argument("--config", "-C", nargs="*", action="extend", default=[])
     parser.add_argument("--set", action="append", default=[])
     parser.add_argument("--directory", "-d", type=Path)
+    parser.add_argument("--device", dest="set", action="append", type="hardware.device={}".format)
     parsed, others = parser.parse_known_args(words)
 
     # Snakemake keeps only the last value of a key, so all settings go into one.

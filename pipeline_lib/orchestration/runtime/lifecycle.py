@@ -17,9 +17,10 @@ from pipeline_lib.artifacts.code_choices import forget_kept_code
 from pipeline_lib.artifacts.evaluations import remember_protocols
 from pipeline_lib.artifacts.job_status import mark_stopped
 from pipeline_lib.artifacts.progress import log_to_stderr
+from pipeline_lib.config.distillations import PREFIX
 from pipeline_lib.orchestration.checks.preflight import Preflight
 from pipeline_lib.orchestration.code_edits import CodeEdits, find_code_edits
-from pipeline_lib.orchestration.distill_summary import describe_distillation, pending_distillations
+from pipeline_lib.orchestration.distill_summary import describe_cost, describe_distillation, pending_distillations
 from pipeline_lib.orchestration.distill_targets import remember_presets
 from pipeline_lib.orchestration.plan import Plan, load_plan
 from pipeline_lib.orchestration.reruns import Reruns
@@ -34,6 +35,7 @@ from pipeline_lib.orchestration.runtime.profiles import gpus_by_rule
 from pipeline_lib.orchestration.runtime.snapshot import code_folder, load_snapshot_plan, take_snapshot
 from pipeline_lib.utils.caches import PACKAGE, SNAPSHOT, linked_package
 from pipeline_lib.utils.errors import UserError, machine_fault
+from pipeline_lib.utils.gpu import gpu_status
 from pipeline_lib.utils.platforms import require_posix
 
 _CODE = "FLOWDISTILL_CODE"
@@ -177,7 +179,12 @@ class Invocation:
         minutes = self.plan.configuration.time_limit_minutes
         if minutes is not None:
             interrupt_after(minutes)
+        self._announce_cost()
         self._preflight.fetch_weights()
+
+        if self.flags.is_local and self.plan.configuration.hardware.device != "cpu" and gpu_status().problem:
+            # The preflight checks have announced the CPU, so no job should try the GPU again.
+            os.environ["CUDA_VISIBLE_DEVICES"] = ""
 
     @exit_on_user_error()
     def finish(self) -> None:
@@ -293,6 +300,13 @@ class Invocation:
             if dataset not in self._announced:
                 self._announced.add(dataset)
                 log_message(describe_distillation(self.reruns, dataset))
+
+    def _announce_cost(self) -> None:
+        """Print the time and disk space of a large target. ``distill_NAME`` prints them once it has its manifest."""
+        reports = [self.plan.layout.report(PREFIX + dataset) for dataset in self.plan.configuration.distillations]
+        has_own_summary = any(self.reruns.jobs.name(report) in self.reruns.requested for report in reports)
+        if self._preflight.has_large_trainings() and not has_own_summary:
+            log_message(describe_cost(self.reruns))
 
     def _publish_plan(self) -> None:
         planned = self.reruns.planned_jobs()

@@ -2,21 +2,27 @@
 
 import json
 import re
+import shutil
 import subprocess
 import sys
 from contextlib import nullcontext
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 import timm
 import yaml
+from fake_gpus import pretend_gpus
 from safetensors.torch import save_file
 
 from flowdistill.__main__ import main
+from pipeline_lib.artifacts.checksums import write_checked_json
 from pipeline_lib.artifacts.plugin_files import frozen_path
 from pipeline_lib.config.training import merged
 from pipeline_lib.orchestration.checks import preflight
+from pipeline_lib.orchestration.distill_summary import describe_cost
+from pipeline_lib.orchestration.estimate import remaining_cost
 from pipeline_lib.orchestration.plan import load_plan
 from pipeline_lib.orchestration.reruns import Reruns
 from pipeline_lib.orchestration.runtime.flags import Flags, read_flags
@@ -53,18 +59,48 @@ def listed(name: str, **labels: str) -> dict[str, Any]:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("gpus", [{}, {"0": "GPU-with-an-old-driver"}])
+@pytest.mark.parametrize("gpus", [[], ["0, GPU-a"]])
 def test_a_paper_size_target_does_not_fall_back_to_the_cpu(
-    gpus: dict[str, str], repository: Path, monkeypatch: pytest.MonkeyPatch
+    gpus: list[str], repository: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(preflight, "visible_gpus", lambda: gpus)
-    monkeypatch.setattr(preflight, "outdated_driver", lambda: "The driver is too old")
+    pretend_gpus(Path.cwd(), monkeypatch, *gpus, problem="The driver is too old")
     datasets = listed("kinetics400", train="ab", validation="ab")
     with pytest.raises(UserError, match="device: cpu"):
         check("distill_k400", read_flags(["snakemake", "--cores", "all"]), datasets=datasets)
     check("distill_k400", datasets=datasets, hardware={"device": "cpu"})
     check("distill_k400", read_flags(["snakemake", "--profile", f"{repository}/profiles/slurm"]), datasets=datasets)
     check("demo")
+
+
+def fine_tuning(**overrides: Any) -> Reruns:
+    """Request the preset ``gpu`` on four videos and two cores."""
+    distillations = {"mine": {"preset": "gpu", "init_from": "random", "overrides": overrides}}
+    changes = {"datasets": listed("mine", train="ab", validation="ab"), "distillations": distillations}
+    plan = load_plan(None, changes=changes, requested=["distill_mine"])
+    reruns = Reruns(plan, read_flags(["snakemake", "--cores", "2"]))
+    reruns.request([plan.layout.report("distill_mine")])
+    return reruns
+
+
+def test_the_minimum_number_of_steps_counts_toward_the_time_on_a_cpu(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "")
+    with pytest.raises(UserError, match=r"days.*--device cpu"):
+        preflight.Preflight(fine_tuning(), print).check()
+    preflight.Preflight(fine_tuning(min_steps=100), print).check()
+
+
+def test_the_estimate_is_for_the_gpu_and_the_disk_of_this_machine(monkeypatch: pytest.MonkeyPatch) -> None:
+    pretend_gpus(Path.cwd(), monkeypatch, "0, GPU-a", name="Tesla T4", bandwidth=320)
+    reruns = fine_tuning()
+    cost = remaining_cost(reruns)
+    assert 0.75 < cost.hours[0] < cost.hours[1] < 5 and "Tesla T4" in cost.assumption
+    for name in ("H100", "Tesla T4"):
+        write_checked_json(reruns.layout.speeds(), {"gpu": name, "rates": {"gpu_teraflops": 50.0}})
+        assert (remaining_cost(reruns) == cost) == (name == "H100")
+
+    assert "warning" not in describe_cost(reruns)
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=0.9e9 * cost.gigabytes))
+    assert "warning" in describe_cost(reruns)
 
 
 def test_missing_subsets_and_classes_are_found_after_the_manifest() -> None:
@@ -192,7 +228,7 @@ def test_unusable_weights_of_a_person_detector_are_refused() -> None:
 
 
 @pytest.mark.slow
-def test_a_hub_student_reports_the_clip_shape_it_needs(tmp_path: Path) -> None:
+def test_a_hub_student_reports_the_clip_shape_it_needs(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     model = timm.create_model("test_resnet")
     config = {"architecture": "test_resnet", "num_classes": 1000, "pretrained_cfg": model.pretrained_cfg}
     (tmp_path / "backbone").mkdir()
@@ -208,6 +244,7 @@ def test_a_hub_student_reports_the_clip_shape_it_needs(tmp_path: Path) -> None:
         check("student", experiments={"student": student})
     (remedy,) = re.findall("`(overrides: .*?)`", str(refusal.value))
     check("student", experiments={"student": student | yaml.safe_load(remedy)})
+    assert "ignores their order" in capsys.readouterr().out
 
 
 @pytest.mark.slow

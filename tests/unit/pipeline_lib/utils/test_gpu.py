@@ -168,8 +168,9 @@ def test_the_core_count_respects_a_containers_cpu_quota(
         # The machine's GPU is still visible.
         ("Torch not compiled with CUDA enabled", None, "not compiled with CUDA"),
         ("", (6, 1), "GeForce GTX 1080, compute capability 6.1"),
+        ("", (13, 0), "newer version of CUDA"),
     ],
-    ids=["old driver", "driver updated", "built for the CPU", "old GPU"],
+    ids=["old driver", "driver updated", "built for the CPU", "old GPU", "new GPU"],
 )
 def test_an_unusable_gpu_is_ignored_with_a_warning(
     machine: Path,
@@ -183,8 +184,9 @@ def test_an_unusable_gpu_is_ignored_with_a_warning(
     monkeypatch.setattr(torch.cuda, "init", Mock(side_effect=RuntimeError(told)))
     monkeypatch.setattr(torch.cuda, "is_available", lambda: capability is not None)
     monkeypatch.setattr(torch.cuda, "get_arch_list", lambda: ["sm_75", "sm_120"])
-    monkeypatch.setattr(torch.cuda, "get_device_capability", lambda: capability)
-    monkeypatch.setattr(torch.cuda, "get_device_name", lambda: "GeForce GTX 1080")
+    monkeypatch.setattr(torch.cuda, "device_count", lambda: 1)
+    monkeypatch.setattr(torch.cuda, "get_device_capability", lambda _: capability)
+    monkeypatch.setattr(torch.cuda, "get_device_name", lambda _: "GeForce GTX 1080")
     assert choose_device("auto").type == "cpu"
     stderr = capsys.readouterr().err
     assert reason in stderr and "driver" in stderr and "CPU" in stderr
