@@ -49,7 +49,7 @@ EXCLUDE_FROM_FINGERPRINT = True
 
 
 def fit(
-    labels: str | Path | pd.DataFrame,
+    labels: str | Path | pd.DataFrame | Sequence[str | Path],
     output: str | Path | None = None,
     *,
     videos: str | Path | None = None,
@@ -64,6 +64,8 @@ def fit(
     columns: Mapping[str, str] | None = None,
     window: float | None = None,
     reset: str | Sequence[str] = (),
+    accept_replacement: str | Sequence[str] = (),
+    archive_labels: str | Sequence[str] = (),
     force: bool = False,
     dry_run: bool = False,
     cores: int | None = None,
@@ -80,9 +82,10 @@ def fit(
     Args:
         labels: A folder of videos, a label file (docs/labels.md), a DataFrame with the columns of such a file, or the
             folder of an existing run. Relative paths in a DataFrame start at ``videos`` or the working directory.
+            In a list, further label files follow the first entry. The run remembers them as ``more_labels``.
         output: The folder of the run, which receives the model and the report. Omit it to refit a run.
         videos: The folder that holds the videos, if they are not where the labels say. Leading folders of a path
-            are dropped until it exists there. For renamed or compressed videos, use ``flowdistill relink``.
+            are dropped until it exists there. Renamed videos are found by their checksums.
         sheet: A CSV file with the subject, trial and treatment of each recording (docs/sheet.md).
         backbone: The name or the weights file of a trained experiment, a timm or transformers model on the Hub or in a
             local folder, ``"xclip"``, ``"vjepa2"`` or ``"none"``. The default is X-CLIP B/32 for clips, and no backbone
@@ -100,6 +103,9 @@ def fit(
         window: The length of the sliding window over a recording, in seconds. The default is 2, or less if the events
             are brief.
         reset: The names of stored options to return to their defaults.
+        accept_replacement: The replaced videos whose labels also apply to their new files, each as ``"NAME"`` or
+            ``"NAME=FILE"``, or ``"all"`` (docs/runs.md). The decision is kept even if the fit then fails.
+        archive_labels: The replaced or deleted videos whose labels from ``review`` are to be set aside, or ``"all"``.
         force: Allow an existing run to switch to a different source of labels, and train even if nothing has changed.
         dry_run: Only read the labels and check the videos. An existing run is left unchanged.
         cores: The number of CPU cores to use. The default is all of them.
@@ -124,6 +130,9 @@ def fit(
     """
     if profile:
         require_posix("`fit --profile`")
+    if dry_run and (accept_replacement or archive_labels):
+        raise UserError("--accept-replacement and --archive-labels change the run. Pass them without --dry-run.")
+    labels, more_labels = _split_labels(labels)
     if output is None and (isinstance(labels, pd.DataFrame) or run_layout(Path(labels).expanduser()) is None):
         raise UserError("Name a folder for the results with --output, or give the folder of a run to refit it.")
     name = Path(str(labels) if output is None else output).expanduser()
@@ -131,6 +140,7 @@ def fit(
     check_output(name)
 
     given = {
+        "more_labels": more_labels,
         "videos": videos and str(videos),
         "sheet": sheet and str(sheet),
         "backbone": backbone and str(backbone),
@@ -150,6 +160,10 @@ def fit(
 
     extension = load_extension()
     with _running(run), PendingSources(run, labels, given, _as_list(reset) or [], force, extension) as sources:
+        if accept_replacement or archive_labels:
+            show(
+                "\n".join(sources.decide(_as_list(accept_replacement) or [], _as_list(archive_labels) or [], num_cores))
+            )
         spec = sources.check(num_cores, dry_run)
         problems = _show_checks(spec, sources.options, extension, show, in_full=dry_run or force)
         for problem in () if verbose else problems:
@@ -175,6 +189,17 @@ def fit(
         spec = spec.model_copy(update={"rejected": rejected})
         result = _train_and_publish(spec, sources, name, show, force)
         return replace(result, warnings=problems, rejected=_rejected(spec))
+
+
+def _split_labels(
+    labels: str | Path | pd.DataFrame | Sequence[str | Path],
+) -> tuple[str | Path | pd.DataFrame, Sequence[str | Path]]:
+    """Separate the first source of labels from any further label files."""
+    if isinstance(labels, str) or not isinstance(labels, Sequence):
+        return labels, []
+    if not labels:
+        raise UserError("The list of label files is empty.")
+    return labels[0], labels[1:]
 
 
 def _as_list(values: str | Path | Sequence[object] | None) -> list[str] | None:

@@ -30,11 +30,7 @@ _PANELS: dict[str, list[Any]] = {
     "Train on your own videos": [
         distill.distill,
         fit.fit,
-        fit.review,
         fit.history,
-        records.merge,
-        records.resolve,
-        records.relink,
         trust.trust,
     ],
     "Use a model": [predict.predict, predict.features, models.export],
@@ -47,6 +43,7 @@ _PANELS: dict[str, list[Any]] = {
         listing.app,
         maintenance.data,
     ],
+    "Label videos and score a study": [fit.review, records.resolve],
     "Develop and analyze networks": [
         models.train,
         models.evaluate,

@@ -16,8 +16,11 @@ logger = logging.getLogger(__name__)
 
 def fit(
     labels: Annotated[
-        Path,
-        Argument(help="A folder of videos, a label file (CSV, BORIS, ELAN or Label Studio), or a run to refit."),
+        list[Path],
+        Argument(
+            help="A folder of videos, a label file (CSV, BORIS, ELAN or Label Studio), or a run to refit. "
+            "Further label files can follow."
+        ),
     ],
     output: Annotated[
         Path | None, common.output_option("The run folder, where the model and the report are saved.")
@@ -74,6 +77,14 @@ def fit(
     reset: Annotated[
         list[str] | None, Option(metavar="OPTION", help="Reset a stored option to its default. Can be repeated.")
     ] = None,
+    accept_replacement: Annotated[
+        list[str] | None,
+        Option(metavar="NAME[=FILE]", help="Keep the labels of a replaced video, or of `all`. Can be repeated."),
+    ] = None,
+    archive_labels: Annotated[
+        list[str] | None,
+        Option(metavar="NAME", help="Set aside the labels of a replaced video, or of `all`. Can be repeated."),
+    ] = None,
     force: Annotated[
         bool,
         Option(
@@ -94,6 +105,7 @@ def fit(
     flowdistill fit clips -o run        one folder per class, or no labels yet
     flowdistill fit events.csv -o run   recordings with path,label,start,end
     flowdistill fit run --folds 5       refit, and change one option
+    flowdistill fit run ben.csv         refit, and add another coder's labels
     """
     from flowdistill.api.fit import fit
 
@@ -112,6 +124,8 @@ def fit(
         columns=_parse_columns(columns or []) or None,
         window=window,
         reset=reset or (),
+        accept_replacement=accept_replacement or (),
+        archive_labels=archive_labels or (),
         force=force,
         dry_run=dry_run,
         cores=cores,
@@ -150,7 +164,7 @@ def review(
     run: Annotated[Path, Argument(help="An output folder of `fit`.")],
     coder: Annotated[
         str | None,
-        Option(metavar="NAME", help="The name of the coder. Each coder sees and edits a separate set of bouts."),
+        Option(metavar="NAME", help="The name of the coder. Each coder sees, edits and exports their own bouts."),
     ] = None,
     blind: Annotated[
         bool,
@@ -194,9 +208,10 @@ def review(
         # The file could contain the user's labels, so it is never overwritten.
         raise UserError(f"{output} exists, and `review` never overwrites a file. Choose a different --output.")
 
+    is_export = output and not (results or select or check)
     for name, is_given in {"--output": output, "--results": results, "--train-on": train_on is not None}.items():
         if is_given:
-            common.reject_options(name, coder=coder, blind=blind, port=port)
+            common.reject_options(name, coder=not is_export and coder, blind=blind, port=port)
 
     with common.waiting("Opening the run"):
         from flowdistill.study.review.server import serve
@@ -216,7 +231,9 @@ def review(
             computed = session.results()
         show_results(computed, output, study_options)
     elif output:
-        write_bytes(output, session.selection(select, check) if select or check else session.merged_labels())
+        write_bytes(
+            output, session.selection(select, check) if select or check else session.merged_labels(session.coder)
+        )
         print(f"Wrote {output}")
     else:
         serve(session, port, browser)

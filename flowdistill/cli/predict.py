@@ -260,15 +260,17 @@ def _check_positive(**options: float | None) -> None:
             raise UserError(f"--{name} {value:g}: expected a positive number.")
 
 
-def _run_videos(options: "FitOptions") -> "VideoIndex":
+def _run_videos(run: Path, options: "FitOptions") -> "VideoIndex":
     """Index the videos of a run, so that the paths in its sheet and its regions are read as ``fit`` reads them."""
+    from flowdistill.api.runs import load_extension
     from flowdistill.labels.paths import VideoIndex
 
     source = as_path(options.videos or options.labels)
     folder = source if source.is_dir() else source.parent
     files = [Path(file) for file in (options.labels, options.sheet) if file and options.videos]
     bases = [file.parent.as_posix() for file in files if file.is_file()]
-    return VideoIndex([str(folder)], options.videos is not None, bases) if folder.is_dir() else VideoIndex([])
+    moved = load_extension().whereabouts(run.absolute(), options).moved
+    return VideoIndex([str(folder)], options.videos is not None, bases, moved) if folder.is_dir() else VideoIndex([])
 
 
 def _choose_regions(arguments: list[str] | None, run: Path) -> Regions:
@@ -288,7 +290,7 @@ def _choose_regions(arguments: list[str] | None, run: Path) -> Regions:
 
     regions = read_regions(path) if path.is_file() else {}
     if options and any(regions):
-        regions |= _run_videos(options).relocate_regions(regions)
+        regions |= _run_videos(run, options).relocate_regions(regions)
     return regions
 
 
@@ -460,8 +462,8 @@ def _choose_sheet(run: Path, option: str | None, videos: Sequence[str]) -> "Shee
     if not options or not sheet.rows:
         return sheet
 
-    study = _run_videos(options)
-    return replace(sheet, new_folder=study.new_folder) if option else rows_about(sheet, videos, study)
+    study = _run_videos(run, options)
+    return replace(sheet, relocation=study.relocation) if option else rows_about(sheet, videos, study)
 
 
 def _choose_observations(run: Path, option: str | None, videos: Sequence[str], regions: Regions) -> list[Observation]:

@@ -18,14 +18,14 @@ def trust(
     The command lists what the run asks for. An approval applies only on this machine, and ends if the code changes.
     """
     from flowdistill.runs import trust as permissions
-    from flowdistill.runs.options import FitOptions, own_files, parse_options
+    from flowdistill.runs.options import FitOptions, parse_options
     from flowdistill.runs.spec import is_run
 
     if not run.is_dir():
         raise UserError(f"{run} is not a folder.")
     options = parse_options(run) if is_run(run) else FitOptions(labels="")
     plugins = [source for source in options.available_plugins if not permissions.may_import(source)]
-    files = [path for path in own_files(run, options) if not permissions.may_edit(run, path)]
+    files = [path for path in (options.sheet, options.regions) if path and not permissions.may_edit(run, path)]
     links = permissions.untrusted_links(run)
     if not (plugins or files or links):
         print(f"{run} needs no approval.")
@@ -39,7 +39,7 @@ def trust(
         if neighbors:
             print(f"  and run the code next to it: {first_few(neighbors, 20)}")
     for path in files:
-        print(f"- replace {path!r} when you edit it in `review`, or run `merge` or `relink`")
+        print(f"- replace {path!r} when you edit it in `review`")
     for link, target in links.items():
         print(f"- write and delete files in {str(target)!r}, through the link {str(link)!r}")
 

@@ -7,18 +7,19 @@ import os
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from datetime import timedelta
+from functools import partial
 from pathlib import Path
 from typing import Any, Self
 
 import pandas as pd
 
 from flowdistill.encoders.backbones import pin_backbone
-from flowdistill.fitting.extension import Extension
+from flowdistill.fitting.extension import Decisions, Extension
 from flowdistill.fitting.history import MODELS
 from flowdistill.fitting.known_videos import find_labels, known_videos
 from flowdistill.fitting.report import HELD_OUT
 from flowdistill.fitting.run_state import RunState, are_videos_missing, infer_dataset, make_spec
-from flowdistill.labels.source import CONFLICT_CHECK, REPLACED_CHECK
+from flowdistill.labels.source import CONFLICT_CHECK
 from flowdistill.runs import trust
 from flowdistill.runs.dataset import FitDataset
 from flowdistill.runs.layout import FUSION, FUSION_REPORT, RunLayout
@@ -36,7 +37,7 @@ from flowdistill.temporal.regions import parse_regions, write_regions
 from pipeline_lib.artifacts.atomic import write_bytes
 from pipeline_lib.manifest.summarize import read_findings
 from pipeline_lib.utils.errors import UserError, nearest
-from pipeline_lib.utils.platforms import relative_path, shell_command
+from pipeline_lib.utils.platforms import relative_path
 from pipeline_lib.utils.storage import as_path, is_remote
 
 logger = logging.getLogger(__name__)
@@ -142,6 +143,7 @@ class PendingSources:
         values = stored.model_dump() if stored else {}
         for name in reset:
             self._reset(values, name)
+        more_labels = [*values.get("more_labels", ()), *map(absolute_path, self._given.get("more_labels", ()))]
         values |= self._given
         if "backbone" in self._given:
             values["backbone"] = _pin(values["backbone"])
@@ -154,9 +156,9 @@ class PendingSources:
             dataframe, values["videos"] = _dataframe_csv(labels, path_column, Path(self._given.pop("videos", "")))
             # Each DataFrame gets its own file, so that writing the config switches the labels in one atomic step.
             labels = run / f"{_DATAFRAME_PREFIX}-{hashlib.sha256(dataframe).hexdigest()[:8]}.csv"
-        self._names_labels = stored is None or absolute_path(labels) != run.as_posix()
-        if self._names_labels:
+        if stored is None or absolute_path(labels) != run.as_posix():
             values["labels"] = absolute_path(labels)
+        values["more_labels"] = [file for file in dict.fromkeys(more_labels) if file != values["labels"]]
 
         self.replaces_labels = stored is not None and stored.labels != values["labels"]
         if stored and self.replaces_labels:
@@ -233,6 +235,7 @@ class PendingSources:
             write_bytes(backup, regions.read_bytes())
             logger.info(f"The previous regions were saved as {backup}.")
         write_bytes(regions, content)
+        self.options = self.options.model_copy(update={"regions": None})
 
     def _compare_with_last_fit(self, dataset: FitDataset) -> None:
         """Raise ``UserError`` if clips would now be read as recordings or vice versa. Warn if the window changed."""
@@ -251,6 +254,27 @@ class PendingSources:
                 f"{last.window:g} s. Features are specific to a window; pass `--window {last.window:g}` to keep it."
             )
 
+    def _read(self, num_cores: int) -> FitSpec:
+        dataset = infer_dataset(self._run, self.options, self.extension)
+        return make_spec(self._run, self.options, dataset, self.extension, num_cores)
+
+    def decide(self, accept: Sequence[str], archive: Sequence[str], num_cores: int) -> list[str]:
+        """Accept replaced videos or archive their labels, and describe what was done. It is stored at once."""
+        if self._stored is None:
+            raise UserError("--accept-replacement and --archive-labels need an existing run.")
+        videos = None
+        with suppress(UserError):
+            videos = known_videos(self._read(num_cores))
+        decisions = Decisions(accept, archive, has_regions="regions" in self._given)
+        messages = self.extension.decide(self._run, self.options, videos, decisions)
+
+        # The codings now refer to the new files and boxes, even if the rest of this fit fails.
+        if self.options.regions == self._layout.staged_regions().as_posix():
+            self._commit_regions()
+        places = {"regions", "videos", "labels"} if "videos" in self._given else {"regions"}
+        write_options(self._run, self._stored.model_copy(update=self.options.model_dump(include=places)))
+        return messages
+
     def check(self, num_cores: int, dry_run: bool = False) -> FitSpec:
         """Read the labels and check the videos. Return a spec without encoders.
 
@@ -259,22 +283,23 @@ class PendingSources:
                 stores the new options unless this is a ``dry_run``, so that ``resolve`` sees the same conflict.
         """
         try:
-            dataset = infer_dataset(self._run, self.options, self.extension)
-            self._compare_with_last_fit(dataset)
-            spec = make_spec(self._run, self.options, dataset, self.extension, num_cores)
+            spec = self._read(num_cores)
         except UserError as error:
+            try:
+                self.extension.check_videos(self._run, self.options, None)
+            except UserError as changes:
+                raise UserError(f"{error}\n\n{changes}") from None
             if not are_videos_missing(self._run):
                 raise
-            command = shell_command(["flowdistill", "relink", str(self._run), "FOLDER"])
             raise UserError(
-                f"{error}\nIf you have moved, renamed or converted videos, find them with `{command}`."
+                f"{error}\nIf the videos are in another folder, pass `--videos FOLDER`. If you have converted a "
+                "recording, pass `--accept-replacement NAME=FILE`."
             ) from None
-        errors = {finding.check: finding.found for finding in read_findings(spec.manifest)}
+        self._compare_with_last_fit(spec.dataset)
         self._videos = known_videos(spec)
-        self.extension.check_videos(self._run, self._videos)
-        if REPLACED_CHECK in errors:
-            raise UserError(errors[REPLACED_CHECK])
+        self.extension.check_videos(self._run, self.options, self._videos)
 
+        errors = {finding.check: finding.found for finding in read_findings(spec.manifest)}
         if CONFLICT_CHECK in errors:
             is_changed = self.options != self._stored
             if not dry_run:
@@ -290,21 +315,18 @@ class PendingSources:
         self._uncommitted_files.clear()
         if self.options.regions == self._layout.staged_regions().as_posix():
             self._commit_regions()
-            self.options = self.options.model_copy(update={"regions": None})
             regions = self._layout.regions().as_posix() if spec.window else None
             spec = spec.model_copy(update={"dataset": spec.dataset.model_copy(update={"regions": regions})})
         write_options(self._run, self.options)
 
-        label_files = [stored_path(file, self._run) for file in spec.dataset.annotations.values() if file]
-        # A video that is missing now may be relinked later.
-        contents = {video.content for video in self._videos.values()}
-        stems = {Path(path).stem for path in self._videos}
-        before = LastFit.read(self._run).files
-        missing = {path: one for path, one in before.items() if one.content not in contents}
-        files = self._videos | {path: one for path, one in missing.items() if Path(path).stem not in stems}
-        LastFit(folder=self._run.as_posix(), window=spec.window, label_files=label_files, files=files).write(self._run)
-        self.extension.remember(spec, self._videos)
-        for file in filter(None, spec.dataset.annotations.values()) if self._names_labels else ():
-            trust.trust_file(self._run, file)
+        stored = partial(stored_path, run=self._run)
+        moves = spec.dataset.whereabouts.moved
+        LastFit(
+            folder=self._run.as_posix(),
+            window=spec.window,
+            label_files=[stored(file) for file in spec.dataset.label_files if file not in self.options.more_labels],
+            files={stored(path): video for path, video in self._videos.items()},
+            moved={stored(old): stored(new) for old, new in moves.items() if new in self._videos},
+        ).write(self._run)
         state.model_copy(update={"spec": spec}).write()
         return spec

@@ -2,12 +2,11 @@
 
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Protocol
+from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 from flowdistill.fitting.evaluation import FitEvaluation
 from flowdistill.labels.source import LabelSource, require_study
-from flowdistill.runs.options import KnownVideo
-from flowdistill.runs.spec import FitSpec
+from flowdistill.runs.options import FitOptions, KnownVideo
 from flowdistill.temporal.agreement_scores import Agreement
 from flowdistill.temporal.timeline import Timeline
 
@@ -37,6 +36,14 @@ class Measures(Protocol):
         """Draft a methods paragraph."""
 
 
+class Decisions(NamedTuple):
+    """The values of ``--accept-replacement`` and ``--archive-labels``, and whether ``--region`` came with them."""
+
+    accept: Sequence[str]
+    archive: Sequence[str]
+    has_regions: bool
+
+
 class Extension(LabelSource):
     """A label source that also checks the videos and evaluates the measures of a study.
 
@@ -46,11 +53,20 @@ class Extension(LabelSource):
 
     measure_modules: tuple[str, ...] = ()
 
-    def check_videos(self, run: Path, videos: Mapping[str, KnownVideo]) -> None:
-        """Compare the videos of a fit, by stored path, with those that were labeled. Raise ``UserError`` to stop it."""
+    def check_videos(self, run: Path, options: FitOptions, videos: Mapping[str, KnownVideo] | None) -> None:
+        """Raise ``UserError`` if a labeled video has been replaced.
 
-    def remember(self, spec: FitSpec, videos: Mapping[str, KnownVideo]) -> None:
-        """Record the videos and the sheet of a fit whose options are being stored."""
+        Args:
+            run: The absolute path of the run.
+            options: The options of this fit.
+            videos: Its videos by their absolute paths, or None if its labels cannot be read.
+        """
+
+    def decide(
+        self, run: Path, options: FitOptions, videos: Mapping[str, KnownVideo] | None, decisions: Decisions
+    ) -> list[str]:
+        """Store what the user has decided about the videos that ``check_videos`` refuses, and describe it."""
+        require_study("Replacements of labeled videos")
 
     def measures(
         self, manifest: Path, classes: Sequence[str], timelines: Iterable[Timeline | None], evaluation: FitEvaluation

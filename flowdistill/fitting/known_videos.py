@@ -1,12 +1,10 @@
 """Remember the videos of the last fit, in order to notice when one has changed. They never affect the model."""
 
-from collections.abc import Collection
 from pathlib import Path
 
 from flowdistill.labels.listing import listed_recordings
-from flowdistill.runs.options import FitOptions, KnownVideo, LastFit, path_resolver, stored_path
+from flowdistill.runs.options import FitOptions, KnownVideo, LastFit, absolute_path, path_resolver
 from flowdistill.runs.spec import FitSpec
-from flowdistill.temporal.events import Recording
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.storage import as_path
 from pipeline_lib.video.content import read_shard_list
@@ -15,25 +13,24 @@ EXCLUDE_FROM_FINGERPRINT = True
 
 
 def known_videos(spec: FitSpec) -> dict[str, KnownVideo]:
-    """Describe the files of a fit by their stored paths. The files of one recording are listed in playing order."""
-    videos = {}
+    """Describe the files of a fit by their absolute paths."""
+    videos: dict[str, KnownVideo] = {}
     if not spec.window:
         for entry in read_shard_list(spec.video_list):
-            file = entry["coded_video"]
-            videos[stored_path(entry["path"], spec.run)] = KnownVideo(content=file["content"], seconds=file["seconds"])
+            clip = entry["coded_video"]
+            size = (entry["width"], entry["height"])
+            video = KnownVideo(content=clip["content"], seconds=clip["seconds"], size=size, fps=entry["fps"])
+            videos[absolute_path(entry["path"])] = video
         return videos
 
-    return recorded_files(spec.run, listed_recordings(spec.manifest).values())
-
-
-def recorded_files(run: Path, recordings: Collection[Recording]) -> dict[str, KnownVideo]:
-    """Describe the files of recordings by their stored paths."""
-    coded_files = {file for one in recordings if one.annotated for file in one.observation.files}
-    videos = {}
-    for recording in recordings:
-        for path, file in zip(recording.observation.files, recording.videos, strict=True):
-            video = KnownVideo(content=file.content, seconds=file.seconds, size=file.size, is_coded=path in coded_files)
-            videos[stored_path(path, run)] = video
+    for recording in listed_recordings(spec.manifest).values():
+        for path, file in zip(map(absolute_path, recording.observation.files), recording.videos, strict=True):
+            video = videos.get(path) or KnownVideo(
+                content=file.content, seconds=file.seconds, size=file.size, fps=file.fps
+            )
+            regions = tuple(dict.fromkeys(filter(None, [*video.regions, recording.region])))
+            is_coded = video.is_coded or bool(recording.annotated)
+            videos[path] = video.model_copy(update={"regions": regions, "is_coded": is_coded})
     return videos
 
 

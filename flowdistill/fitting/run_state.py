@@ -91,13 +91,16 @@ def editable_files(run: Path, options: FitOptions, has_recordings: bool) -> dict
 
 def _labels_digest(dataset: FitDataset, source: LabelSource) -> str:
     """Digest everything that the labels are read from."""
-    paths = [as_path(path) for path in [*dataset.annotations.values(), dataset.regions, dataset.sheet] if path]
+    paths = [as_path(path) for path in [*dataset.label_files, dataset.regions, dataset.sheet] if path]
     reading = [list(dataset.annotations), dataset.columns, dataset.classes]
     return digest([source.edits_digest(dataset), reading, *(path.is_file() and file_digest(path) for path in paths)])
 
 
-def infer_dataset(run: Path, options: FitOptions, source: LabelSource) -> FitDataset:
-    """Infer the format, the video folders, the window and the number of folds from the current labels."""
+def infer_dataset(run: Path, options: FitOptions, source: LabelSource, as_labeled: bool = False) -> FitDataset:
+    """Infer the format, the video folders, the window and the number of folds from the current labels.
+
+    With ``as_labeled``, a recording that is missing or has been replaced is read as it was when it was labeled.
+    """
     for name, path in options.model_dump(include={"regions", "sheet", "videos"}, exclude_none=True).items():
         if not as_path(path).exists():
             option = "region" if name == "regions" else name
@@ -115,6 +118,8 @@ def infer_dataset(run: Path, options: FitOptions, source: LabelSource) -> FitDat
         videos=options.videos,
         codings=files["codings"],
         source=source,
+        more_labels=list(map(as_path, options.more_labels)),
+        whereabouts=source.whereabouts(run, options, as_labeled),
     )
     if options.window and not scan.recordings:
         raise UserError("--window applies to recordings, but these videos are read as clips. Pass `--reset window`.")
@@ -194,9 +199,9 @@ def _inside(run: Path, options: FitOptions, spec: FitSpec) -> FitSpec:
     return spec.model_copy(update={"run": run, "manifest": manifest, "dataset": dataset})
 
 
-def rebuild_state(run: Path, options: FitOptions, source: LabelSource) -> RunState:
+def _rebuild_state(run: Path, options: FitOptions, source: LabelSource) -> RunState:
     """Read the labels and videos again, and keep what the cached state says about the latest fit."""
-    spec = make_spec(run, options, infer_dataset(run, options, source), source, cpu.cores())
+    spec = make_spec(run, options, infer_dataset(run, options, source, as_labeled=True), source, cpu.cores())
     state = RunState.read(run)
     if state is None:
         return RunState(spec=spec)
@@ -222,7 +227,7 @@ def open_run(folder: str | Path, source: LabelSource) -> FitSpec:
         return cached
 
     try:
-        state = rebuild_state(run, options, source)
+        state = _rebuild_state(run, options, source)
     except UserError:
         # A run that was copied without its videos can still show its results.
         if not cached or not cached.video_list.is_file():
@@ -243,15 +248,19 @@ def current_dataset(spec: FitSpec, source: LabelSource) -> FitDataset:
         UserError: If the labels cannot be read although no video is missing.
     """
     options = parse_options(spec.run)
-    dataset = spec.dataset
+    dataset = spec.dataset.model_copy(update={"whereabouts": source.whereabouts(spec.run, options, as_labeled=True)})
     # Finding the files means reading them, which takes seconds in a large study.
-    files = [as_path(file).as_posix() for file in dataset.annotations.values() if file]
+    files = [as_path(file).as_posix() for file in dataset.label_files]
     is_read_alike = (dataset.columns, dataset.classes) == (options.columns, options.classes)
-    if files == [options.labels] and is_read_alike and options.videos in (None, dataset.videos[0]):
+    if (
+        files == [options.labels, *options.more_labels]
+        and is_read_alike
+        and options.videos in (None, dataset.videos[0])
+    ):
         return dataset
 
     try:
-        current = infer_dataset(spec.run, options, source)
+        current = infer_dataset(spec.run, options, source, as_labeled=True)
     except UserError:
         # A run that was copied without its videos can still show its results.
         if are_videos_missing(spec.run):
@@ -277,7 +286,7 @@ def inputs_version(run: Path, dataset: FitDataset) -> list[tuple[str, int, int]]
     """
     layout = RunLayout(run)
     paths: list[str | Path | None] = [layout.config(), layout.state(), run / FUSION, dataset.sheet, dataset.regions]
-    paths += dataset.annotations.values()
+    paths += dataset.label_files
     paths += map(path_resolver(run), LastFit.read(run).files) if dataset.window else []
     labels = as_path(parse_options(run).labels)
     if not is_remote(labels) and labels.is_dir():

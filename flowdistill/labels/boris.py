@@ -21,7 +21,7 @@ from pipeline_lib.utils.safe_load import parse_json
 
 _OFFSET = "time offset (s)"
 # Exports name the files and the kind of a row differently from version to version.
-FILE_COLUMNS = ("source", "media file", "media file path")
+_FILE_COLUMNS = ("source", "media file", "media file path")
 _KIND_COLUMNS = ("behavior type", "status")
 
 
@@ -209,7 +209,15 @@ def read_project(path: Path, mapping: Mapping[str, str], notes: LabelNotes) -> I
                 observation.toggle(behavior, float(time))
             else:
                 notes.warn("Behaviors that are not in the ethogram are left out: {}.", label)
-    return _rows(observations, mapping, notes)
+
+    # Another coder's project may have behaviors that nobody was looking for in this one.
+    ethogram = frozenset(codes) if _label_parts(mapping) == ["behavior"] else None
+    return (row._replace(ethogram=ethogram) for row in _rows(observations, mapping, notes))
+
+
+def is_hand_coded_project(path: Path) -> bool:
+    """Return whether a file is a BORIS project, other than one that ``flowdistill predict`` has written."""
+    return path.suffix.lower() == ".boris" and not re.search(rb'"project_name":\s*"flowdistill"', path.read_bytes())
 
 
 def is_export(path: Path) -> bool:
@@ -246,7 +254,7 @@ def read_export(path: Path, mapping: Mapping[str, str], notes: LabelNotes) -> It
     notes.format = "BORIS export"
     settings, num_skipped = _preamble(path)
     header = [*settings, *map(str.lower, read_header(path, num_skipped))]
-    file_column = next((name for name in FILE_COLUMNS if name in header), "")
+    file_column = next((name for name in _FILE_COLUMNS if name in header), "")
     kind_column = next((name for name in _KIND_COLUMNS if name in header), "")
     times = ("start (s)", "stop (s)") if "start (s)" in header else ("time",)
     needed = {"behavior", file_column, kind_column, *times}

@@ -13,14 +13,15 @@ from flowdistill.labels.paths import VideoIndex, find_file
 from flowdistill.labels.source import LabelSource
 from flowdistill.runs.dataset import FitDataset
 from flowdistill.runs.layout import EVENTS
-from flowdistill.temporal.events import Recording
+from flowdistill.temporal.events import Recording, Row
 from pipeline_lib.artifacts import tables
 from pipeline_lib.artifacts.layout import MANIFEST
 from pipeline_lib.datasets.annotation_files import CsvRow, all_sources, composed
-from pipeline_lib.datasets.custom import in_all_splits, read_table
-from pipeline_lib.datasets.matching import VIDEO_SUFFIXES, split_suffix
+from pipeline_lib.datasets.custom import in_all_splits, read_folder, read_table
+from pipeline_lib.datasets.matching import VIDEO_SUFFIXES, split_suffix, video_id
 from pipeline_lib.datasets.reserved_labels import BACKGROUND
 from pipeline_lib.datasets.schema import ACCEPTED, UNLABELED, Crop, Finding, LabelNotes, ListedVideo, Listing
+from pipeline_lib.utils.errors import UserError
 
 _JSON = TypeAdapter(list[Recording], config={"ser_json_inf_nan": "constants"})
 
@@ -41,9 +42,50 @@ def _label_studio_rows(dataset: FitDataset, path: Path, notes: LabelNotes) -> li
     return list(tasks.values())
 
 
-def read_clip_tables(dataset: FitDataset) -> Listing:
-    """List the clips in CSV files or in exports of Label Studio."""
+def _read_clip_tables(dataset: FitDataset) -> Listing:
     return read_table(dataset, {".json": partial(_label_studio_rows, dataset)})
+
+
+def read_clips(dataset: FitDataset) -> Listing:
+    """List the clips in class folders, CSV files or exports of Label Studio, and add the further label files.
+
+    Raises:
+        UserError: If two sources give a clip different labels.
+    """
+    listing = read_folder(dataset) if dataset.format == "folder" else _read_clip_tables(dataset)
+    if not dataset.more_labels:
+        return listing
+
+    index = VideoIndex.of(dataset)
+    videos = list(listing.videos)
+    positions = {(index.find(one.names[0], one.labels), one.start, one.end): row for row, one in enumerate(videos)}
+    first_source = ", ".join(filter(None, dataset.annotations.values())) or dataset.videos[0]
+    sources: dict[int, str] = {}
+    for source in dataset.more_labels:
+        table = dataset.model_copy(update={"format": "table", "annotations": {"train": source}})
+        for video in _read_clip_tables(table).videos:
+            if UNLABELED in video.subsets:
+                continue
+            path = video.names[0]
+            file = index.find(f"{Path(source).parent.as_posix()}/{path}")
+            file = file or find_file(Row(source, path, is_foreign=True), index)[0]
+            row = positions.setdefault((file, video.start, video.end), len(videos))
+            if row == len(videos):
+                name = index.relative(file)
+                videos.append(video._replace(id=video.id.replace(video_id(path), video_id(name), 1), names=(name,)))
+            elif UNLABELED in videos[row].subsets:
+                group = videos[row].group or video.group
+                videos[row] = videos[row]._replace(labels=video.labels, subsets=video.subsets, group=group)
+            elif set(video.labels) == set(videos[row].labels):
+                continue
+            else:
+                raise UserError(
+                    f"{index.relative(file)} is labeled {'|'.join(videos[row].labels)} in "
+                    f"{sources.get(row, first_source)}, but {'|'.join(video.labels)} in {source}. Correct one of them."
+                )
+            sources[row] = source
+    listing.notes.format = "list of clips"
+    return replace(listing, videos=videos, has_negatives=True)
 
 
 def recording_id(recording: Recording) -> str:

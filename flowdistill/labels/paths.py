@@ -1,22 +1,26 @@
 """Find the video that a path in a label file, a sheet or a regions file leads to.
 
-The answer depends only on the path, the options and the files that exist now, and never on the history of a run.
+A path that exists always means that file. Otherwise, it follows a video that the run has seen there before.
 """
 
 import os
 import re
-from collections.abc import Sequence
+from collections import defaultdict
+from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
 from itertools import product
 from pathlib import Path, PureWindowsPath
+from typing import NamedTuple
 
 from flowdistill.runs.dataset import FitDataset
 from flowdistill.temporal.events import Row
-from flowdistill.temporal.regions import Region, Regions
+from flowdistill.temporal.regions import Region, Regions, names_video, regions_for
 from pipeline_lib.datasets.matching import RAW_SUFFIXES, split_suffix, video_stem
-from pipeline_lib.datasets.table_paths import TableIndex, path_parts, table_folders
+from pipeline_lib.datasets.table_paths import TableIndex, is_from_elsewhere, path_parts, table_folders
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.platforms import shell_command
-from pipeline_lib.utils.storage import is_remote
+from pipeline_lib.utils.storage import as_path, is_remote
+from pipeline_lib.video.content import hash_file
 
 _UPLOAD_PREFIX = re.compile(r"^[0-9a-f]{8}-")
 
@@ -61,6 +65,35 @@ def pair_paths(first: Sequence[str], second: Sequence[str]) -> dict[int, int]:
     return pairs
 
 
+def checksums(files: Iterable[str]) -> dict[str, str]:
+    """Return the checksum by which labels refer to each file. Files that cannot be read are left out."""
+    contents = {}
+    for file in files:
+        with suppress(OSError):
+            contents[file] = hash_file(as_path(file), whole=False)
+    return contents
+
+
+class Relocation(NamedTuple):
+    """Where to look for a path that does not exist.
+
+    Attributes:
+        folder: The folder that was given with ``--videos``, or an empty string.
+        moved: The current file for each former path.
+    """
+
+    folder: str = ""
+    moved: Mapping[str, str] = {}
+
+    @classmethod
+    def of(cls, dataset: FitDataset) -> "Relocation":
+        """Describe where the videos of a dataset have gone."""
+        return cls(dataset.videos[0] if dataset.is_relocated else "", dataset.whereabouts.paths)
+
+
+IN_PLACE = Relocation()
+
+
 def label_folders(dataset: FitDataset) -> list[str]:
     """List the local folders in which the paths of a dataset are looked up before its folders of videos."""
     if not dataset.is_relocated:
@@ -72,15 +105,33 @@ def label_folders(dataset: FitDataset) -> list[str]:
 class VideoIndex(TableIndex):
     """The videos of a run. A path that exists is never relocated, even if it leads out of the roots."""
 
+    def __init__(
+        self, roots: Sequence[str], is_relocated: bool = False, bases: Sequence[str] = (), moved: Mapping[str, str] = {}
+    ) -> None:
+        super().__init__(roots, is_relocated, bases)
+        self.relocation = Relocation(self.roots[0] if is_relocated and roots else "", moved)
+        self._former_paths = defaultdict(list)
+        for path in moved:
+            self._former_paths[video_stem(path_parts(path)[-1])].append(path)
+
     @classmethod
     def of(cls, dataset: FitDataset) -> "VideoIndex":
         """Index the videos of a dataset."""
-        return cls(dataset.videos, dataset.is_relocated, label_folders(dataset))
+        return cls(dataset.videos, dataset.is_relocated, label_folders(dataset), dataset.whereabouts.paths)
 
-    @property
-    def new_folder(self) -> str:
-        """The folder that was given with ``--videos``, or an empty string."""
-        return self.roots[0] if self.is_relocated else ""
+    def moved_file(self, name: str) -> str | None:
+        """Return the current file of the video that a path used to lead to, unless that path leads to a file now."""
+        parts = path_parts(name) if self._former_paths else []
+        if not parts or any((as_path(folder) / name).is_file() for folder in self.bases or self.roots):
+            return None
+        files = set()
+        for former in self._former_paths.get(video_stem(parts[-1]), ()):
+            has_same_suffix = parts[-1] in (video_stem(parts[-1]), path_parts(former)[-1])
+            may_have_other_folders = self.roots and (self.is_relocated or is_from_elsewhere(name))
+            is_named = ends_alike(name, former) or (may_have_other_folders and ends_alike(name, self.relative(former)))
+            if has_same_suffix and is_named:
+                files.add(self.relocation.moved[former])
+        return files.pop() if len(files) == 1 else None
 
     def as_written(self, name: str) -> str | None:
         """Return the file at a path that would otherwise be relocated, if there is one."""
@@ -91,16 +142,25 @@ class VideoIndex(TableIndex):
         return None
 
     def relocated(self, name: str) -> str | None:
-        """Find a path in the first root by dropping its leading folders, unless it exists ``as_written``."""
-        return None if self.as_written(name) else super().relocated(name)
+        """Follow a moved video, or drop the leading folders of a path, unless it exists ``as_written``."""
+        return None if self.as_written(name) else self.moved_file(name) or super().relocated(name)
 
     def find(self, name: str, labels: Sequence[str] = ()) -> str | None:
         """Find a video ``as_written``, or else as ``TableIndex.find`` does."""
         return self.as_written(name) or super().find(name, labels)
 
     def relocate_regions(self, regions: Regions) -> dict[str, list[Region]]:
-        """Key the regions of ``relocated`` videos by the absolute paths of those videos."""
-        return {(path and self.relocated(path)) or path: list(boxes) for path, boxes in regions.items()}
+        """Add the regions of the videos that have moved, keyed by the absolute paths of those videos."""
+        relocated = {}
+        for path, boxes in regions.items():
+            file = path and not self.moved_file(path) and self.relocated(path)
+            relocated[file or path] = list(boxes)
+        for former, file in self.relocation.moved.items():
+            old_keys = {path for path in regions if names_video(path, former)}
+            new_keys = {path for path in regions if names_video(path, file)}
+            if new_keys < old_keys:
+                relocated[file] = regions_for(regions, former)
+        return relocated
 
 
 def find_file(row: Row, index: VideoIndex) -> tuple[str, bool]:
@@ -111,6 +171,9 @@ def find_file(row: Row, index: VideoIndex) -> tuple[str, bool]:
     Raises:
         UserError: If no video or several videos match, or if the folders in the path contradict those of the video.
     """
+    file = row.path if row.is_located else index.moved_file(row.path)
+    if file:
+        return file, True
     file = index.find(row.path)
     if file and index.is_exact(row.path, file) and split_suffix(row.path)[1] == split_suffix(file)[1]:
         return file, True

@@ -14,8 +14,8 @@ from flowdistill.labels.formats import TABLE_SUFFIXES, read_rows
 from flowdistill.labels.listing import listed_video
 from flowdistill.labels.paths import VideoIndex, label_folders
 from flowdistill.labels.source import LABEL_FILES, LabelSource
-from flowdistill.labels.timed_tables import video_beside
-from flowdistill.runs.dataset import FitDataset
+from flowdistill.labels.timed_tables import EXPORT_COLUMN, video_beside
+from flowdistill.runs.dataset import FitDataset, Whereabouts
 from flowdistill.runs.layout import RunLayout
 from flowdistill.temporal.events import Recording, is_multi_label, is_partly_scored, overlaps
 from pipeline_lib.artifacts.layout import MANIFEST
@@ -41,8 +41,6 @@ Kind = Literal["clips", "recordings"]
 """Whether each video has one label, or events with times."""
 MIN_RECORDING_SECONDS = 30.0
 """Unlabeled videos of at least this median duration are treated as recordings."""
-EXPORT_COLUMN = "exported_from"
-"""The column that marks labels which ``review`` has exported. It holds the name of the run."""
 # These columns identify a run's own exports, selections, edits and regions, which the search for labels must skip.
 _OWN_TABLES = ({EXPORT_COLUMN}, {"suggestion", "reason"}, {"action", "content", "reason"}, {"region", "left", "top"})
 _NUM_PROBED = 5
@@ -63,6 +61,8 @@ class _Options:
     videos: str | None
     codings: Path | None
     source: LabelSource
+    more_labels: Sequence[Path]
+    whereabouts: Whereabouts
 
     def open_table(self, path: Path, notes: LabelNotes | None = None) -> LabelTable:
         """Open a table with the user's columns and classes."""
@@ -115,7 +115,7 @@ def _warn_of_unmoved_videos(scan: DatasetScan) -> None:
         if not as_path(file).is_relative_to(scan.dataset.videos[0]):
             scan.notes.warn(
                 "Some videos are not taken from the folder of --videos, because their paths exist: {}. To use copies "
-                "of them instead, run `flowdistill relink RUN FOLDER`.",
+                "of them instead, move the originals away.",
                 file,
             )
 
@@ -171,7 +171,7 @@ def label_files(folder: Path) -> Iterator[Path]:
 
 def _open_if_labels(path: Path, options: _Options) -> LabelTable | None:
     """Open a table that was found by searching. Return None if it seems to contain something other than labels."""
-    if options.sheet and path.absolute() == options.sheet.absolute():
+    if path in options.more_labels or (options.sheet and path.absolute() == options.sheet.absolute()):
         return None
     notes = LabelNotes()
     try:
@@ -249,7 +249,7 @@ def _find_lists(folder: Path, index: FileIndex, options: _Options) -> dict[str, 
             if "" in by_subset or len(by_subset) < len(matches):
                 raise UserError(
                     f"{folder}: several CSVs list its videos ({', '.join(map(str, matches))}). Name them train.csv and "
-                    "validation.csv, or pass one of them instead of the folder."
+                    "validation.csv, or pass the ones that you want instead of the folder."
                 )
             return by_subset
     return {}
@@ -292,7 +292,7 @@ def _with_folders_of(recordings: Sequence[Recording], roots: Sequence[str]) -> l
     """Add the folders of recordings that are outside of ``roots``. A sheet can list videos that no label names."""
     roots = list(roots)
     for folder in sorted({as_path(recording.file).parent for recording in recordings}):
-        if not any(folder.is_relative_to(root) for root in roots):
+        if not any(folder.is_relative_to(root) for root in roots) and folder.is_dir():
             roots.append(folder.as_posix())
     return roots
 
@@ -304,6 +304,8 @@ def _scan_files(files: Mapping[str, Path], roots: list[str], options: _Options, 
     dataset = FitDataset(
         format="events" if events else "table",
         annotations=annotations,
+        more_labels=[path.as_posix() for path in options.more_labels if path not in files.values()],
+        whereabouts=options.whereabouts,
         videos=roots,
         is_relocated=options.videos is not None,
         columns=dict(options.columns),
@@ -344,6 +346,10 @@ def _has_events(path: Path, options: _Options) -> bool:
     return options.kind != "clips" and any(table.parse(lambda row: any(map(row.get, TIME_ROLES))))
 
 
+def _more_have_events(options: _Options) -> bool:
+    return options.kind != "clips" and any(_has_events(path, options) for path in options.more_labels)
+
+
 def _scan_file(path: Path, options: _Options) -> DatasetScan:
     has_events = _has_events(path, options)
     if has_events:
@@ -355,6 +361,7 @@ def _scan_file(path: Path, options: _Options) -> DatasetScan:
     else:
         names = options.open_table(path).paths()
     roots = [options.videos] if options.videos else _roots(path, names)
+    has_events = has_events or _more_have_events(options)
     return _scan_files({"train": path}, roots, options, has_events)
 
 
@@ -366,15 +373,19 @@ def typical_seconds(files: Sequence[str]) -> float:
 
 def _scan_folder(folder: Path, options: _Options) -> DatasetScan:
     roots = [options.videos or str(folder)]
-    index = VideoIndex(roots, is_relocated=options.videos is not None)
+    index = VideoIndex(roots, is_relocated=options.videos is not None, moved=options.whereabouts.paths)
     if not index.num_files:
         raise UserError(f"{roots[0]} contains no videos. Supported suffixes: {' '.join(sorted(VIDEO_SUFFIXES))}.")
     tables = _find_lists(folder, index, options)
     if tables:
         has_events = any(_has_events(table, options) for table in tables.values())
         return _scan_files(tables, roots, options, has_events)
-    files = [path for path in label_files(folder) if _annotates_one_video(path, index, options)]
-    if files:
+
+    others = [path for path in label_files(folder) if path not in options.more_labels]
+    if options.kind != "clips":
+        options = replace(options, more_labels=[*filter(boris.is_hand_coded_project, others), *options.more_labels])
+    files = [path for path in others if _annotates_one_video(path, index, options)]
+    if files or _more_have_events(options):
         return _scan_files({path.relative_to(folder).as_posix(): path for path in files}, roots, options, events=True)
     if options.columns or options.classes:
         raise UserError(
@@ -387,7 +398,10 @@ def _scan_folder(folder: Path, options: _Options) -> DatasetScan:
     children = subfolders(folder)
     if len(children) == 1 and not any(class_videos(folder)) and any(class_videos(children[0])):
         roots = [str(children[0])]
-    scan = read_dataset(FitDataset(format="folder", videos=roots))
+    more_labels = [path.as_posix() for path in options.more_labels if options.kind != "recordings"]
+    scan = read_dataset(
+        FitDataset(format="folder", videos=roots, more_labels=more_labels, whereabouts=options.whereabouts)
+    )
 
     are_recordings = options.kind == "recordings"
     # A single subfolder, such as videos/, is not a class.
@@ -406,6 +420,8 @@ def scan_dataset(
     videos: str | None = None,
     codings: Path | None = None,
     source: LabelSource = LABEL_FILES,
+    more_labels: Sequence[Path] = (),
+    whereabouts: Whereabouts | None = None,
 ) -> DatasetScan:
     """Infer the configuration of a dataset, and read its labels. Videos without labels are in the subset ``unlabeled``.
 
@@ -420,6 +436,8 @@ def scan_dataset(
         videos: The folder that the paths in a label file are relative to. Defaults to the folder of that file.
         codings: The folder with the labels from ``review``. Those of recordings count like those in a label file.
         source: Reads recordings. The default can only read clips.
+        more_labels: The absolute paths of further label files, such as those of other coders.
+        whereabouts: The videos that are no longer where the labels say.
 
     Raises:
         UserError: If the labels cannot be read, or could be read in more than one way.
@@ -428,13 +446,34 @@ def scan_dataset(
     path = as_path(os.path.normpath(as_path(path).absolute()))
     if not path.exists():
         raise UserError(f"{path}: there is no such folder or file.")
+    for file in more_labels:
+        if not file.is_file():
+            raise UserError(
+                f"{file} is not a label file. Only the first argument can be a folder. To drop the label files that "
+                "were added to a run, pass `--reset more_labels`."
+            )
+    for file in [path, *more_labels] if more_labels else ():
+        if file.is_file() and _subset_in_name(file) in ("validation", TEST):
+            raise UserError(
+                f"{file} is named after a subset, but label files that are passed together are pooled. To keep your "
+                "split, pass their folder instead, or rename the file and give it a column `subset`."
+            )
 
     has_sheet = sheet is not None and sheet.is_file()
     if has_sheet and kind == "clips":
         raise UserError(f"The sheet {sheet} describes recordings, so it cannot be combined with --kind clips.")
 
     options = _Options(
-        "recordings" if has_sheet else kind, columns or {}, classes, regions, sheet, videos, codings, source
+        "recordings" if has_sheet else kind,
+        columns or {},
+        classes,
+        regions,
+        sheet,
+        videos,
+        codings,
+        source,
+        more_labels,
+        whereabouts or Whereabouts(),
     )
     if path.is_dir():
         scan = _scan_folder(path, options)

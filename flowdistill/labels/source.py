@@ -4,14 +4,14 @@ from collections.abc import Collection, Sequence
 from pathlib import Path
 from typing import NamedTuple, NoReturn
 
-from flowdistill.runs.dataset import FitDataset
+from flowdistill.runs.dataset import FitDataset, Whereabouts
+from flowdistill.runs.options import FitOptions
 from flowdistill.temporal.events import Recording
 from pipeline_lib.datasets.schema import Finding, LabelNotes, ListedVideo
 from pipeline_lib.utils.errors import UserError
 
 CONFLICT_CHECK = "conflicts"
-REPLACED_CHECK = "replaced_videos"
-"""The names of the two findings of a label source that stop a fit."""
+"""The name of the finding of a label source that stops a fit."""
 
 
 class ClipFile(NamedTuple):
@@ -67,6 +67,10 @@ class LabelSource:
     def recordings(self, dataset: FitDataset, notes: LabelNotes) -> RecordingLabels:
         """Read the recordings of a dataset in the format ``events``, and add any warnings to ``notes``."""
         require_study("Labeled recordings")
+
+    def whereabouts(self, run: Path, options: FitOptions, as_labeled: bool = False) -> Whereabouts:
+        """Find the videos of a run that have moved. With ``as_labeled``, also describe those that are absent."""
+        return Whereabouts()
 
     def edits_digest(self, dataset: FitDataset) -> str:
         """Digest the labels that are not in the user's files."""

@@ -68,7 +68,7 @@ def _warn_of_class_fractions(scan: DatasetScan) -> None:
 
 def _kind(scan: DatasetScan, index: FileIndex) -> str:
     """Explain whether videos without label files are treated as clips or recordings, if that is not obvious."""
-    if scan.dataset.annotations:
+    if scan.dataset.label_files:
         return ""
     if scan.recordings:
         return "recordings, in which you mark events. For one label per video, pass --kind clips."
@@ -96,10 +96,10 @@ def label_warnings(scan: DatasetScan, source: Path) -> list[str]:
     warn_about_groups(_given_groups(scan), notes)
 
     for path in label_files(source) if source.is_dir() else ():
-        if path.as_posix() not in (*scan.dataset.annotations.values(), scan.dataset.sheet):
+        if path.as_posix() not in (*scan.dataset.label_files, scan.dataset.sheet):
             notes.warn(
-                "Some files are not read: {}. If one holds your labels, pass it instead of the folder, or name its "
-                "class columns with --classes.",
+                "Some files are not read: {}. If one holds your labels, pass it after the folder. For a table with "
+                "one column per class, also name those columns with --classes.",
                 path.name,
             )
     if source.is_dir():
@@ -175,7 +175,7 @@ def describe_labels(scan: DatasetScan, source: Path) -> str:
         source: The file or folder that the user gave.
     """
     noun = "recording" if scan.recordings else "clip"
-    files = [Path(path).name for path in scan.dataset.annotations.values() if path]
+    files = [Path(path).name for path in scan.dataset.label_files]
     used = [name if name == role else f"{name} as {role}" for name, role in scan.notes.columns.items() if role]
     ignored = ", ".join(name for name, role in scan.notes.columns.items() if name and not role)
     roles = ", ".join(role for role in scan.notes.free_roles if role != "subset_1")

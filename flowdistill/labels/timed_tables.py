@@ -12,7 +12,8 @@ from pathlib import Path
 
 import numpy as np
 
-from flowdistill.temporal.events import Row, Span
+from flowdistill.temporal.events import Export, Row, Span
+from flowdistill.temporal.regions import make_region
 from pipeline_lib.datasets.annotation_files import CsvRow, csv_rows, read_cells, read_header
 from pipeline_lib.datasets.class_map import ClassMap
 from pipeline_lib.datasets.label_tables import (
@@ -29,6 +30,10 @@ from pipeline_lib.datasets.schema import LabelNotes
 from pipeline_lib.datasets.times import parse_time, stated_unit, time_role
 from pipeline_lib.utils.errors import UserError, first_few
 
+EXPORT_COLUMN = "exported_from"
+"""The column that marks labels which ``review`` has exported. It holds the name of the run."""
+CODING_COLUMNS = ("checksum", "box", "scored_classes", "blind")
+"""The columns in which an export of recordings says what was coded, and how."""
 EMPTY_FILE = (
     "Files without any annotation count as not scored, unless they repeat another coder's work: {}. If nothing happens "
     "in a recording, mark the time that you watched with the label `annotated`."
@@ -136,6 +141,17 @@ def _event_span(cells: CsvRow, table: LabelTable) -> Span | None:
     return Span(start, end)
 
 
+def _with_export(row: Row, cells: Mapping[str, str]) -> Row:
+    """Add the ``CODING_COLUMNS`` to a row that ``review`` has exported."""
+    checksum, box, classes, blind = (cells.get(column, "") for column in CODING_COLUMNS)
+    region = make_region(row.region, box.split(), row.origin) if row.region else None
+    # These two values are only defaults, which must not overrule the sheet of the run that reads the file.
+    subset = "" if row.subset == "train" else row.subset
+    group = "" if row.group == row.subject != row.region else row.group
+    export = Export(checksum, region, is_blind=blind == "yes")
+    return row._replace(export=export, ethogram=frozenset(split_labels(classes)) or None, subset=subset, group=group)
+
+
 def _read_events(table: LabelTable, notes: LabelNotes) -> list[Row]:
     """Read a table with one row per event."""
     notes.format = "events"
@@ -155,6 +171,11 @@ def _read_events(table: LabelTable, notes: LabelNotes) -> list[Row]:
         names = " and ".join(table.columns[role] for role in roles)
         raise UserError(f"{table.path}: {names} must have the same unit. State it in both names, as in start_ms.")
 
+    exported = {}
+    if {EXPORT_COLUMN, "box"} <= set(read_header(table.path)):
+        exported = {cells.line: cells for cells in csv_rows(table.path) if cells[EXPORT_COLUMN]}
+        notes.columns |= {column: column for column in (*CODING_COLUMNS, EXPORT_COLUMN)}
+
     def parse(cells: CsvRow) -> list[Row]:
         span = _event_span(cells, table)
         labels = split_labels(cells["label"])
@@ -173,6 +194,8 @@ def _read_events(table: LabelTable, notes: LabelNotes) -> list[Row]:
         elif units == {"unstated"} and ":" not in cells[roles[0]]:
             row = row._replace(unit="unstated")
         row = row._replace(ethogram=frozenset(table.class_columns) or None)
+        if cells.line in exported:
+            row = _with_export(row, exported[cells.line])
         return [row._replace(label=label, span=span) for label in labels] or [row]
 
     return list(itertools.chain.from_iterable(table.parse(parse)))

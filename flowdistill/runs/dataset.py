@@ -4,7 +4,8 @@ from typing import Self
 
 from pydantic import Field, field_validator, model_validator
 
-from pipeline_lib.config.base import PathText
+from flowdistill.temporal.events import VideoFile
+from pipeline_lib.config.base import PathText, Section
 from pipeline_lib.config.data import DatasetConfig, one_of
 from pipeline_lib.config.registry import FORMATS, Format
 
@@ -13,14 +14,36 @@ EVENTS_FORMAT = "events"
 
 _FORMATS = {
     EVENTS_FORMAT: Format("flowdistill.labels.listing:read_events", is_custom=True, has_columns=True),
-    "table": FORMATS["table"]._replace(importer="flowdistill.labels.listing:read_clip_tables"),
-    "folder": FORMATS["folder"],
+    "table": FORMATS["table"]._replace(importer="flowdistill.labels.listing:read_clips"),
+    "folder": FORMATS["folder"]._replace(importer="flowdistill.labels.listing:read_clips"),
 }
+
+
+class Whereabouts(Section):
+    """What has become of the videos that a run has seen. All paths are absolute."""
+
+    moved: dict[str, str] = {}
+    """The current file for each path that no longer exists."""
+    replaced: tuple[tuple[str, str], ...] = ()
+    """The old and the new checksum of each replacement that the user has accepted."""
+    absent: dict[str, VideoFile] = {}
+    """The recordings that are missing or await a decision, as they were. ``review`` reads their labels regardless."""
+    coded: list[str] = []
+    """The absent recordings that have labels from ``review``."""
+
+    @property
+    def paths(self) -> dict[str, str]:
+        """The file that each former path stands for. An absent video keeps its path."""
+        return {path: path for path in self.absent} | self.moved
 
 
 class FitDataset(DatasetConfig):
     """The workflow's description of a dataset, extended by the settings that only ``flowdistill fit`` has."""
 
+    more_labels: list[str] = []
+    """Further label files, such as those of other coders. Each is read on its own, and they must agree."""
+    whereabouts: Whereabouts = Whereabouts()
+    """The videos that are no longer where the labels say."""
     is_relocated: bool = False
     """Whether the first directory was given with ``--videos``, so that paths may lack their leading folders in it."""
     codings: PathText | None = Field(default=None, exclude_if=lambda path: path is None)
@@ -54,6 +77,11 @@ class FitDataset(DatasetConfig):
                 "probe: `review` identifies a video by its content, so videos must be probed; remove the key"
             )
         return self
+
+    @property
+    def label_files(self) -> list[str]:
+        """The paths of all label files."""
+        return [*filter(None, self.annotations.values()), *self.more_labels]
 
     @property
     def format_entry(self) -> Format:

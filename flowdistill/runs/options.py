@@ -17,6 +17,7 @@ from pydantic import ConfigDict, Field, ValidationError
 from flowdistill.runs.layout import RunLayout
 from flowdistill.runs.spec import HEADER, run_layout
 from flowdistill.runs.trust import check_plugins
+from flowdistill.temporal.regions import Region
 from pipeline_lib.artifacts.atomic import write_bytes
 from pipeline_lib.config.base import Section
 from pipeline_lib.config.merge import read_yaml
@@ -53,6 +54,8 @@ class FitOptions(Section):
 
     labels: str
     """The label file, or the folder of videos."""
+    more_labels: list[str] = []
+    """Further label files, such as those of other coders."""
     videos: str | None = None
     """The folder that holds the videos, if they are not where the label file says."""
     kind: Literal["clips", "recordings"] | None = None
@@ -107,6 +110,7 @@ class FitOptions(Section):
         """Return a copy in which ``convert`` has been applied to every path."""
         paths = self.model_dump(include={"labels", "videos", "regions", "sheet"}, exclude_none=True)
         changes: dict[str, Any] = {name: convert(path) for name, path in paths.items()}
+        changes["more_labels"] = list(map(convert, self.more_labels))
         changes["plugins"] = [convert(source) if source.endswith(".py") else source for source in self.plugins]
         if self.backbone and (self.backbone.startswith((".", "~", "/")) or Path(self.backbone).is_absolute()):
             changes["backbone"] = convert(self.backbone)
@@ -120,13 +124,15 @@ class KnownVideo(Section):
     """The digest by which codings refer to the file."""
     seconds: float | None = None
     size: tuple[int, int] | None = None
-    """The width and height of a recording."""
+    """The width and height."""
+    fps: float | None = None
+    regions: tuple[Region, ...] = ()
     is_coded: bool = False
     """Whether it is a recording with labels."""
 
 
 class LastFit(Section):
-    """What a run remembers about its last fit. It helps to find moved files, and never affects the model."""
+    """What a run remembers about its last fit. It serves to notice moved and replaced videos."""
 
     model_config = ConfigDict(extra="ignore")
 
@@ -136,6 +142,8 @@ class LastFit(Section):
     label_files: list[str] = []
     files: dict[str, KnownVideo] = {}
     """The videos, by their ``stored_path``."""
+    moved: dict[str, str] = {}
+    """The key in ``files`` for each former path, which the user's files may still name."""
 
     @classmethod
     def read(cls, run: Path) -> Self:
@@ -222,19 +230,14 @@ def write_options(run: Path, options: FitOptions) -> None:
     write_bytes(config, "\n".join(paragraphs).encode())
 
 
-def own_files(run: Path, options: FitOptions) -> list[str]:
-    """List the label files, the sheet and the regions file that the options of a run lead to."""
-    files = [options.labels, *map(path_resolver(run), LastFit.read(run).label_files), options.sheet, options.regions]
-    return [file for file in dict.fromkeys(files) if file and not is_remote(file) and not Path(file).is_dir()]
-
-
 def annotation_files(run: Path) -> list[Path]:
     """List the files that hold the labels, edits, regions and sheet of a run, so that no command overwrites them."""
     options = read_options(run)
     if options is None:
         return []
     layout = RunLayout(run)
-    files: list[str | Path] = [*own_files(run, options), layout.regions(), layout.sheet()]
+    files: list[str | Path] = [options.labels, *options.more_labels, layout.regions(), layout.sheet()]
+    files += filter(None, [options.sheet, options.regions, *map(path_resolver(run), LastFit.read(run).label_files)])
     files += layout.codings().glob("*.json")
     return [Path(file) for file in files if Path(file).is_file()]
 

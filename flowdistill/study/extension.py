@@ -4,20 +4,18 @@ from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 
 from flowdistill.fitting.evaluation import FitEvaluation
-from flowdistill.fitting.extension import Extension, Measures
+from flowdistill.fitting.extension import Decisions, Extension, Measures
 from flowdistill.labels.source import ClipFile, ClipLabels, RecordingLabels
-from flowdistill.runs.dataset import FitDataset
-from flowdistill.runs.options import KnownVideo, absolute_path
-from flowdistill.runs.spec import FitSpec
-from flowdistill.study.changed_videos import check_changes
+from flowdistill.runs.dataset import FitDataset, Whereabouts
+from flowdistill.runs.layout import RunLayout
+from flowdistill.runs.options import FitOptions, KnownVideo
+from flowdistill.study.changed_videos import VideoHistory
 from flowdistill.study.codings.base import MISSING_CLASS_WARNING
 from flowdistill.study.codings.clips import ClipCodings
 from flowdistill.study.codings.file_format import CodedVideo
 from flowdistill.study.codings.recordings import RecordingCodings
 from flowdistill.study.codings.store import CodingStore
 from flowdistill.study.label_files.reading import read_label_files
-from flowdistill.study.row_versions import RowVersions
-from flowdistill.study.thumbnails import ThumbnailStore
 from flowdistill.temporal.timeline import Timeline
 from pipeline_lib.datasets.schema import LabelNotes, ListedVideo
 
@@ -65,18 +63,22 @@ class StudyExtension(Extension):
         """Digest the records of ``review``."""
         return self._open(dataset).digest
 
-    def check_videos(self, run: Path, videos: Mapping[str, KnownVideo]) -> None:
-        """Refuse videos that have been replaced since they were coded."""
-        check_changes(run, videos)
+    def _history(self, run: Path, options: FitOptions) -> VideoHistory:
+        return VideoHistory(run, options, self._store or CodingStore(RunLayout(run).codings()))
 
-    def remember(self, spec: FitSpec, videos: Mapping[str, KnownVideo]) -> None:
-        """Keep the versions of the sheet's rows and thumbnails of the recordings, for ``merge`` and ``relink``."""
-        RowVersions(spec.layout.codings()).update(spec.dataset)
-        thumbnails = ThumbnailStore(spec.layout.codings())
-        for path, video in videos.items():
-            # Only recordings have a size. Clips are too many, so they get thumbnails when they are labeled on the page.
-            if video.size:
-                thumbnails.remember(video.content, absolute_path(path, spec.run))
+    def whereabouts(self, run: Path, options: FitOptions, as_labeled: bool = False) -> Whereabouts:
+        """Find moved videos by their checksums."""
+        return self._history(run, options).whereabouts(as_labeled)
+
+    def check_videos(self, run: Path, options: FitOptions, videos: Mapping[str, KnownVideo] | None) -> None:
+        """Refuse videos that have been replaced since they were labeled."""
+        self._history(run, options).check(videos)
+
+    def decide(
+        self, run: Path, options: FitOptions, videos: Mapping[str, KnownVideo] | None, decisions: Decisions
+    ) -> list[str]:
+        """Attach labels to the files that have replaced their videos, or archive them."""
+        return self._history(run, options).decide(videos, decisions)
 
     def measures(
         self, manifest: Path, classes: Sequence[str], timelines: Iterable[Timeline | None], evaluation: FitEvaluation

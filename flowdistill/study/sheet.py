@@ -21,7 +21,7 @@ from typing import NamedTuple
 
 from flowdistill.frames.durations import measure
 from flowdistill.labels.file_order import natural_order, order_doubt
-from flowdistill.labels.paths import VideoIndex, ends_alike, shared_tail, unconfirmed_match
+from flowdistill.labels.paths import IN_PLACE, Relocation, VideoIndex, ends_alike, shared_tail, unconfirmed_match
 from flowdistill.temporal.observation import Observation, whole_videos
 from flowdistill.temporal.regions import ALL_VIDEOS, Region, Regions, regions_for
 from pipeline_lib.artifacts.atomic import write_bytes
@@ -78,14 +78,14 @@ class Sheet:
         columns: The header.
         rows: The cells of each row, by column name.
         lines: The line number of each row, if the sheet was read from a file.
-        new_folder: The folder that was given with ``--videos``, if any. Paths that do not exist are looked up there.
+        relocation: Where to look for paths that do not exist.
     """
 
     path: Path
     columns: list[str]
     rows: list[dict[str, str]]
     lines: list[int] = field(default_factory=list, compare=False)
-    new_folder: str = field(default="", compare=False)
+    relocation: Relocation = field(default=IN_PLACE, compare=False)
 
     @property
     def own_columns(self) -> list[str]:
@@ -153,8 +153,8 @@ def read_sheet(path: Path) -> Sheet:
     return sheet
 
 
-def format_sheet(sheet: Sheet) -> bytes:
-    """Format a sheet as a CSV, with the delimiter of its file."""
+def write_sheet(sheet: Sheet) -> None:
+    """Atomically write a sheet as a CSV, with the delimiter of its file."""
     header = next(csv_lines(sheet.path), "") if sheet.path.exists() else ""
     buffer = io.StringIO()
     writer = csv.DictWriter(buffer, sheet.columns, delimiter=max(",;\t", key=header.count), lineterminator="\n")
@@ -163,12 +163,7 @@ def format_sheet(sheet: Sheet) -> bytes:
 
     # Excel recognizes UTF-8 only by its byte order mark.
     text = buffer.getvalue()
-    return text.encode("utf-8" if text.isascii() else "utf-8-sig")
-
-
-def write_sheet(sheet: Sheet) -> None:
-    """Atomically write the result of ``format_sheet``."""
-    write_bytes(sheet.path, format_sheet(sheet))
+    write_bytes(sheet.path, text.encode("utf-8" if text.isascii() else "utf-8-sig"))
 
 
 def real_path(file: str) -> str:
@@ -179,8 +174,10 @@ def real_path(file: str) -> str:
 class _VideoFinder:
     """Resolves the cells of the column ``file``: relative to the sheet, or else by the end of a video's path."""
 
-    def __init__(self, folder: Path, videos: Iterable[str], new_folder: str = "", root: str = "") -> None:
-        self._new_folder = new_folder
+    def __init__(self, folder: Path, videos: Iterable[str], relocation: Relocation = IN_PLACE, root: str = "") -> None:
+        self._new_folder = relocation.folder
+        self._moved = relocation.moved
+        self._former_paths = _parsed_paths(relocation.moved)
         self._root = root
         self._folder = folder
         self._known = {real_path(video): video for video in videos}
@@ -218,6 +215,17 @@ class _VideoFinder:
                 return files
         return []
 
+    def _with_former_paths(self, name: str) -> list[str]:
+        """Find files on disk, and moved ones under their former paths, which keeps consecutive files in order."""
+        files = self._on_disk(name)
+        former = _ending_in(name, self._former_paths)
+        if files:
+            folder = files[0].rpartition("/")[0]
+            former = [path for path in former if path.rpartition("/")[0] == folder]
+        # A file that has moved twice has two former paths, of which the older one comes first.
+        by_file = {self._moved[path]: path for path in reversed(former)}
+        return [file for file in files if file not in by_file] + list(by_file.values())
+
     def _is_namesake(self, name: str, file: str) -> bool:
         """Return whether a path from another computer has the name of a run's video, but contradicts its folders."""
         if not self._root or is_remote(file) or not is_from_elsewhere(name) or not shared_tail(name, file):
@@ -231,7 +239,7 @@ class _VideoFinder:
         for name in map(str.strip, row["file"].replace("\\", "/").split("|")):
             if not name:
                 raise row.error("the column `file` is empty.")
-            matches = self._on_disk(name) or self._in_new_folder(name)
+            matches = self._with_former_paths(name) or self._in_new_folder(name)
             matches = matches or self._among_known(name) or _ending_in(name, self._nearby_paths)
             matches.sort(key=natural_order)
             if not matches:
@@ -239,7 +247,7 @@ class _VideoFinder:
             is_ambiguous = len({Path(file).stem for file in matches}) < len(matches)
             if is_ambiguous or len({Path(file).parent for file in matches}) > 1:
                 raise row.error(f"{name} is ambiguous ({first_few(matches, 3)}). Give its folder and its suffix.")
-            if self._is_namesake(name, matches[0]):
+            if matches[0] != name and self._is_namesake(name, matches[0]):
                 raise row.error(unconfirmed_match(name, matches[0]))
             doubt = order_doubt(matches)
             if doubt:
@@ -248,6 +256,7 @@ class _VideoFinder:
                     f"the order of the files in {name} is uncertain, because {doubt} ({names}). List them in the "
                     "order of recording, separated by |, or in one row each with the same `observation`."
                 )
+            matches = [self._moved.get(file, file) for file in matches]
             files += [self._known.get(real_path(file), file) for file in matches]
         return files
 
@@ -394,7 +403,7 @@ def _rows_by_observation(sheet: Sheet) -> list[list[CsvRow]]:
 
 
 def sheet_entries(
-    sheet: Sheet, regions: Regions, videos: Iterable[str] = (), root: str = "", new_folder: str = ""
+    sheet: Sheet, regions: Regions, videos: Iterable[str] = (), root: str = "", relocation: Relocation = IN_PLACE
 ) -> list[Entry]:
     """Turn the rows of a sheet into observations. No video is opened.
 
@@ -403,12 +412,12 @@ def sheet_entries(
         regions: The rectangles that the column ``region`` refers to.
         videos: Known video files, which a row may name by just the end of their path.
         root: The folder of a run's videos. A video in it keeps the name that it would have without a sheet.
-        new_folder: The folder that was given with ``--videos``, if any. Paths that do not exist are looked up there.
+        relocation: Where to look for paths that do not exist.
 
     Raises:
         UserError: If any row matches no video or contradicts another row. The message gives the line numbers.
     """
-    finder = _VideoFinder(sheet.path.absolute().parent, videos if sheet.rows else (), new_folder, root)
+    finder = _VideoFinder(sheet.path.absolute().parent, videos if sheet.rows else (), relocation, root)
     entries = []
     problems = []
     for rows in _rows_by_observation(sheet):
@@ -419,36 +428,6 @@ def sheet_entries(
 
     raise_bad_rows(problems + _contradictions(entries))
     return _with_unique_names(entries)
-
-
-class RowPlace(NamedTuple):
-    """The footage that one row of a sheet describes. ``region`` is empty for all regions, and times are in seconds."""
-
-    files: tuple[str, ...]
-    region: str
-    start: float
-    end: float
-
-    def overlaps(self, other: "RowPlace") -> bool:
-        """Return whether two rows have the same files and region, and share some time."""
-        return (
-            (self.files, self.region) == (other.files, other.region)
-            and self.start < other.end
-            and other.start < self.end
-        )
-
-
-def locate_rows(sheet: Sheet, videos: Iterable[str], new_folder: str = "") -> list[RowPlace | None]:
-    """Return the footage of each row, or None if the row is invalid. See ``sheet_entries`` for the arguments."""
-    finder = _VideoFinder(sheet.path.absolute().parent, videos, new_folder)
-    rows = _rows_by_observation(replace(sheet, lines=list(range(len(sheet.rows)))))
-    places: list[RowPlace | None] = [None] * len(sheet.rows)
-    for row in itertools.chain.from_iterable(rows):
-        with suppress(UserError):
-            start = parse_time(row, "start") if row["start"] else 0.0
-            end = parse_time(row, "end") if row["end"] else math.inf
-            places[row.line] = RowPlace(tuple(finder.find(row)), row["region"], start, end)
-    return places
 
 
 def entry_warnings(entries: Sequence[Entry]) -> list[str]:
@@ -483,7 +462,7 @@ def rows_about(sheet: Sheet, videos: Iterable[str], study: VideoIndex) -> Sheet:
         videos: The videos to score.
         study: The videos of the run. Short names refer to these, not to new videos of the same name.
     """
-    finder = _VideoFinder(sheet.path.absolute().parent, study.files(), study.new_folder)
+    finder = _VideoFinder(sheet.path.absolute().parent, study.files(), study.relocation)
     wanted = set(map(real_path, videos))
     lines: set[int] = set()
     for rows in _rows_by_observation(sheet):
@@ -491,7 +470,7 @@ def rows_about(sheet: Sheet, videos: Iterable[str], study: VideoIndex) -> Sheet:
             if any(real_path(file) in wanted for row in rows for file in finder.find(row)):
                 lines.update(row.line for row in rows)
     kept = [cells for cells, line in zip(sheet.rows, sheet.lines, strict=True) if line in lines]
-    return replace(sheet, rows=kept, lines=sorted(lines), new_folder=study.new_folder)
+    return replace(sheet, rows=kept, lines=sorted(lines), relocation=study.relocation)
 
 
 def read_observations(
@@ -519,7 +498,7 @@ def read_observations(
         sheet = read_sheet(Path(sheet))
     regions = regions if isinstance(regions, Mapping) else {ALL_VIDEOS: regions}
     files = list(map(str, videos))
-    entries = sheet_entries(sheet, regions, files, new_folder=sheet.new_folder)
+    entries = sheet_entries(sheet, regions, files, relocation=sheet.relocation)
     for warning in entry_warnings(entries):
         logger.warning(warning)
 
@@ -547,7 +526,7 @@ def set_subject(
     observation: Observation,
     subject: str,
     observations: Sequence[Observation],
-    new_folder: str = "",
+    relocation: Relocation = IN_PLACE,
 ) -> None:
     """Change the subject of one observation in the result of ``complete_sheet``.
 
@@ -555,7 +534,7 @@ def set_subject(
         UserError: If the observation shares its row with other regions.
     """
     finder = _VideoFinder(
-        sheet.path.absolute().parent, (file for one in observations for file in one.files), new_folder
+        sheet.path.absolute().parent, (file for one in observations for file in one.files), relocation
     )
     column = next(column for column in sheet.columns if column_role(column) == "subject")
     for group in _rows_by_observation(sheet):
@@ -569,16 +548,16 @@ def set_subject(
     raise UserError(f"{observation.title} has no row of its own in the sheet. Add one under Sheet.")
 
 
-def complete_sheet(path: Path, observations: Sequence[Observation], new_folder: str = "") -> Sheet:
+def complete_sheet(path: Path, observations: Sequence[Observation], relocation: Relocation = IN_PLACE) -> Sheet:
     """Read a sheet for editing, and add the standard columns and a row for each video that it does not list yet.
 
     Args:
         path: The sheet, which need not exist.
         observations: All observations of the run.
-        new_folder: The folder that was given with ``--videos``, if any.
+        relocation: Where to look for paths that do not exist.
     """
     sheet = read_sheet(path)
-    finder = _VideoFinder(path.absolute().parent, (file for one in observations for file in one.files), new_folder)
+    finder = _VideoFinder(path.absolute().parent, (file for one in observations for file in one.files), relocation)
     listed = set()
     spellings = {}
     for group in _rows_by_observation(sheet):

@@ -49,12 +49,21 @@ class Span(NamedTuple):
 
 
 class VideoFile(NamedTuple):
-    """One file of a recording: its path below the folder of videos, a digest of it, its duration and frame size."""
+    """One file of a recording: its path below the folder of videos, its checksum, duration, size and rate."""
 
     name: str
     content: str
     seconds: float
     size: tuple[int, int] | None = None
+    fps: float | None = None
+
+
+class Export(NamedTuple):
+    """What a row that ``review`` has exported says about how it was coded. A ``region`` of None is the whole frame."""
+
+    checksum: str
+    region: Region | None
+    is_blind: bool
 
 
 class Row(NamedTuple):
@@ -75,6 +84,8 @@ class Row(NamedTuple):
         session: A name that the files of one BORIS playlist share, so that cross-validation keeps them together.
         ethogram: The classes that its file has a column or a tier for. None if the file can name any class.
         saw_nothing: Whether the row stands for a second coder's annotation without any event.
+        export: The additional columns of a file that ``review`` has exported.
+        is_located: Whether ``path`` is the absolute path of a file that was found by its content.
     """
 
     origin: str
@@ -95,6 +106,8 @@ class Row(NamedTuple):
     annotation: str = ""
     session: str = ""
     saw_nothing: bool = False
+    export: Export | None = None
+    is_located: bool = False
 
     @property
     def is_event(self) -> bool:
@@ -119,6 +132,7 @@ class Coding:
         is_blind: Whether all of these labels were made in blind mode.
         dismissed: The suggestions that the coder rejected, and the bouts that the coder deleted.
         reviewed: The time that was marked as done on the review page.
+        classes: The classes that the coder was looking for, if an exported file states them.
     """
 
     events: list[Event] = field(default_factory=list)
@@ -130,6 +144,7 @@ class Coding:
     is_blind: bool = False
     dismissed: list[Event] = field(default_factory=list)
     reviewed: list[Span] = field(default_factory=list)
+    classes: tuple[str, ...] = ()
 
     @property
     def markers(self) -> dict[str, dict[str, list[Span]]]:

@@ -41,15 +41,6 @@ class Region(NamedTuple):
         intersection = max(width, 0) * max(height, 0)
         return intersection / (self.width * self.height + other.width * other.height - intersection)
 
-    def scaled(self, size: tuple[int, int] | None, new_size: tuple[int, int] | None) -> "Region":
-        """Move the region from a frame of one width and height to another. It stays as it is if either is unknown."""
-        if not size or not new_size or size == new_size:
-            return self
-        x = new_size[0] / size[0]
-        y = new_size[1] / size[1]
-        width, height = max(int(self.width * x), 1), max(int(self.height * y), 1)
-        return Region(self.name, int(self.left * x), int(self.top * y), width, height)
-
     def check_inside(self, width: int, height: int, video: str) -> None:
         """Raise ``UserError`` unless the region fits into a frame.
 
@@ -137,18 +128,13 @@ def read_regions(path: Path) -> dict[str, list[Region]]:
 
 
 def write_regions(path: Path, regions: Regions) -> None:
-    """Atomically write the result of ``format_regions``."""
-    write_bytes(path, format_regions(regions))
-
-
-def format_regions(regions: Regions) -> bytes:
-    """Format the CSV that ``read_regions`` reads."""
+    """Atomically write the CSV that ``read_regions`` reads."""
     text = io.StringIO()
     writer = csv.writer(text, lineterminator="\n")
     writer.writerow(COLUMNS)
     for video, video_regions in regions.items():
         writer.writerows((video, *region) for region in video_regions)
-    return text.getvalue().encode()
+    write_bytes(path, text.getvalue().encode())
 
 
 def parse_regions(options: Iterable[str]) -> dict[str, list[Region]]:

@@ -2,14 +2,17 @@
 
 import json
 import tempfile
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from functools import cache, partial
 from pathlib import Path
 
 import av
 import numpy as np
 
+from flowdistill.fitting.arguments import PendingSources
+from flowdistill.fitting.run_state import RunState
 from flowdistill.labels import scan
+from flowdistill.runs.spec import FitSpec
 from flowdistill.study.extension import StudyExtension
 from flowdistill.study.review.session import Session
 
@@ -66,6 +69,20 @@ def write_labels(
     behaviors = {label: {"code": label, "type": "State event"} for label in labels}
     path.write_text(json.dumps({"behaviors_conf": behaviors, "observations": observations}))
     return path
+
+
+def refit(
+    labels: Path | str = "",
+    run: Path | str = "run",
+    accept: Sequence[str] = (),
+    archive: Sequence[str] = (),
+    **options: object,
+) -> FitSpec:
+    """Run the steps of a successful `fit`, except for feature extraction and training."""
+    with PendingSources(Path(run).absolute(), labels or run, options, (), False, StudyExtension()) as sources:
+        if accept or archive:
+            sources.decide(accept, archive, 1)
+        return sources.commit(RunState(spec=sources.check(1)))
 
 
 def code(session: Session, name: str, bouts: Iterable[Bout], done: tuple[float, float] | None = (0, SECONDS)) -> int:

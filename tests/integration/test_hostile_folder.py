@@ -34,9 +34,8 @@ COMMANDS = (
     "export . --no-onnx",
     "export model.safetensors --no-onnx",
     "data check .",
-    "merge . .",
     "resolve . --page all",
-    "relink . --yes",
+    "fit . --archive-labels all --cores 1",
     "gc . --yes",
 )
 """Every command that accepts a run, with paths relative to the run."""

@@ -10,7 +10,7 @@ import shutil
 import sys
 import tempfile
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import cache
@@ -40,9 +40,11 @@ from flowdistill.__main__ import main
 from flowdistill.api import fit as api
 from flowdistill.encoders import rows
 from flowdistill.fitting import arguments, history, train
+from flowdistill.fitting.arguments import PendingSources
 from flowdistill.fitting.features import embed
 from flowdistill.fitting.recordings import timelines
 from flowdistill.runs.spec import encoder_names
+from flowdistill.study.extension import StudyExtension
 from flowdistill.study.review.session import Session
 from flowdistill.temporal.regions import parse_regions
 from pipeline_lib.artifacts import atomic, fingerprint
@@ -318,7 +320,14 @@ class Project(RuleBasedStateMachine):
     @precondition(lambda self: len(self.videos) > (4 if self.kind == "clips" else 2))
     @rule(index=INDICES)
     def remove_video(self, index: int) -> None:
-        (self.video_folder / self.videos.pop(self.pick(index)).file).unlink()
+        self.refit()
+        if not self.unsaved_options:
+            (self.video_folder / self.videos.pop(self.pick(index)).file).unlink()
+            self.decide(archive=["all"])
+
+    def decide(self, accept: Sequence[str] = (), archive: Sequence[str] = ()) -> None:
+        with PendingSources(self.run, self.run, {}, (), False, StudyExtension()) as sources:
+            sources.decide(accept, archive, 1)
 
     @rule(index=INDICES, is_same_footage=st.booleans())
     def replace_video(self, index: int, is_same_footage: bool) -> None:
@@ -329,8 +338,10 @@ class Project(RuleBasedStateMachine):
         seed = video.seed if is_same_footage else self.new_number()
         self.videos[self.pick(index)] = replace(video, seed=seed, num_remuxes=video.num_remuxes + 1)
         self.write_video(self.video_folder / video.file, seed, video.num_remuxes + 1)
-        discard = [] if is_same_footage else ["--discard", video.file]
-        assert main(["relink", str(self.run), "--yes", *discard]) == 0
+        if not is_same_footage:
+            # The rows of the label file describe the new footage too, which the second call confirms.
+            self.decide(archive=["all"])
+        self.decide(accept=["all"])
         self.in_use = set()
 
     @rule(index=INDICES, label=st.sampled_from(["red", "gray", "other"]))
@@ -403,21 +414,17 @@ class Project(RuleBasedStateMachine):
         self.unsaved_options["videos"] = self.video_folder
 
     @precondition(lambda self: self.kind == "recordings")
-    @rule(index=INDICES, coder=st.sampled_from(["Ann", "Bo"]), trains=st.booleans(), on_laptop=st.booleans())
-    def code(self, index: int, coder: str, trains: bool, on_laptop: bool = False) -> None:
+    @rule(index=INDICES, coder=st.sampled_from(["Ann", "Bo"]), trains=st.booleans())
+    def code(self, index: int, coder: str, trains: bool) -> None:
         self.refit()
         if self.result.needs:
             return
-        run = shutil.copytree(self.run, self.folder / f"copy {self.new_number()}") if on_laptop else self.run
-        session = Session(run, coder)
+        session = Session(self.run, coder)
         video = list(session.labels.videos.values())[index % len(session.labels.videos)]
         start = session.recordings.edited(video).start
         session.save([{"video": video.handle, "action": "add", "label": "red", "start": start + 1, "end": start + 2}])
         if trains:
             session.train_on(coder)
-        if on_laptop:
-            assert main(["merge", str(self.run), str(run)]) == 0
-            shutil.rmtree(run)
 
     @rule(index=INDICES, label=st.sampled_from(["red", "gray"]), draw_region=st.booleans())
     def review(self, index: int, label: str, draw_region: bool = False) -> None:
@@ -638,8 +645,7 @@ def test_predict_reads_the_sheet_and_the_regions_as_fit_does(project: Project, m
 
     for path in list(Path("videos").rename("disk").rglob("*.mp4")):
         path.rename(path.with_stem(f"{path.stem}y"))
-    assert main(["trust", "run", "--yes"]) == main(["relink", "run", "disk", "--yes"]) == 0
-    fit("run", cores=1)
+    fit("run", videos="disk", cores=1)
     pd.testing.assert_frame_equal(predict("disk/day1/003xy.mp4"), events)
     pd.testing.assert_frame_equal(predict("--sheet", "sheet.csv"), events)
 

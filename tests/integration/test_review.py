@@ -29,7 +29,6 @@ from flowdistill.fitting.evaluation import read_results
 from flowdistill.labels.listing import listed_recordings
 from flowdistill.study.codings.edits import VideoKey
 from flowdistill.study.codings.file_format import ClipRecord, CodedVideo
-from flowdistill.study.relink import apply_relink, plan_relink
 from flowdistill.study.review.server import create_app
 from flowdistill.study.review.session import Session
 from flowdistill.study.review.videos import (
@@ -808,7 +807,6 @@ def test_saved_paths_are_relative_and_follow_a_renamed_video(uncoded: Path) -> N
     assert list(pd.read_csv(uncoded / "run/regions.csv")["path"]) == ["b.avi"]
 
     (uncoded / "videos/b.avi").rename(uncoded / "videos/c.avi")
-    apply_relink(uncoded / "run", plan_relink(uncoded / "run"))
     session.refresh()
     _, renamed = session.labels.videos.values()
     assert [region.name for region in session.regions(renamed)] == ["nest"]

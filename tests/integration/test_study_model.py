@@ -1,7 +1,7 @@
 """Check that the records of a study reflect what two people intended, whatever they do to their copies.
 
 A Hypothesis state machine works on two laptops through the page's API and the command line. It compares the result with
-a model that knows nothing about paths, digests, boxes, spans or version vectors: a recording is a number and four
+a model that knows nothing about paths, digests, boxes or spans: a recording is a number and four
 slots, each of which holds at most one bout. ``test_refit`` covers the step from records to models.
 """
 
@@ -25,15 +25,10 @@ from hypothesis.stateful import (
     rule,
     run_state_machine_as_test,
 )
-from study_files import SECONDS, Bout, write_labels, write_recording
+from study_files import SECONDS, Bout, refit, write_labels, write_recording
 
 from flowdistill import UserError
 from flowdistill.__main__ import main
-from flowdistill.fitting.arguments import PendingSources
-from flowdistill.fitting.run_state import RunState
-from flowdistill.runs.spec import FitSpec
-from flowdistill.study.extension import StudyExtension
-from flowdistill.study.merge import merge_copy
 from flowdistill.study.review.session import Session
 from flowdistill.temporal.events import Recording
 from pipeline_lib.artifacts import atomic
@@ -79,13 +74,11 @@ class PageCoding:
     Attributes:
         base: What the label file said when the coder last edited.
         has_finished: Whether a slot has been marked as done.
-        history: The numbers of all edits, including those that were undone.
     """
 
     slots: Slots | None = None
     base: Slots = UNCODED
     has_finished: bool = False
-    history: frozenset[int] = frozenset()
 
 
 @dataclass
@@ -141,7 +134,7 @@ def command(*words: object) -> int:
 
 
 class Study(RuleBasedStateMachine):
-    """Two copies of a study. The label file and the sheet are kept equal, as on a shared drive."""
+    """Two copies of a study. Ben codes on the second, and sends his labels to the first. Other files are shared."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -174,11 +167,6 @@ class Study(RuleBasedStateMachine):
         (laptop.run / "regions.csv").write_text("\n".join(["path,region,left,top,width,height", *regions]))
         laptop.sessions.clear()
 
-    def check_labels(self, laptop: Laptop, labels: Path | None = None) -> FitSpec:
-        """Run the steps of `fit` that come before feature extraction."""
-        with PendingSources(laptop.run, labels or laptop.run, {}, (), False, StudyExtension()) as sources:
-            return sources.commit(RunState(spec=sources.check(1)))
-
     @initialize(suffix=st.sampled_from(["csv", "boris"]), has_equal_names=st.booleans())
     def start(self, suffix: str, has_equal_names: bool) -> None:
         self.label_file = f"labels.{suffix}"
@@ -187,9 +175,8 @@ class Study(RuleBasedStateMachine):
         for seed in first.paths:
             first.write_video(seed)
         self.write_sources(first)
-        self.check_labels(first, first.folder / self.label_file)
+        refit(first.folder / self.label_file, first.run)
         self.laptops = [first, Laptop(shutil.copytree(first.folder, self.root / "second"), dict(first.paths))]
-        assert command("trust", self.laptops[1].run, "--yes") == 0
 
     # The model of what the user meant.
 
@@ -219,6 +206,7 @@ class Study(RuleBasedStateMachine):
 
     def edit(self, laptop: Laptop, seed: int, coder: str, slot: int, new: Slot, is_undone: bool) -> None:
         """Change one slot on the page."""
+        laptop = self.laptops[1] if coder == "Ben" else laptop
         if not coder and any(self.current(laptop, seed, name) != UNCODED for name in ("Ann", "Ben")):
             # Without a name, the page would edit the labels of whoever is the primary coder.
             coder = "Ann"
@@ -243,7 +231,7 @@ class Study(RuleBasedStateMachine):
             return
         step = session.save(requests)
         before = laptop.page.get((seed, coder), PageCoding())
-        coding = replace(before, history=before.history | {next(self.numbers)})
+        coding = before
         if is_undone:
             session.undo(step)
         else:
@@ -275,10 +263,10 @@ class Study(RuleBasedStateMachine):
         self.add_bout(0, seed, coder, slot, label, undo=0)
         self.add_bout(1, seed, coder, seed % NUM_SLOTS, "walk", undo=0)
 
-    @rule(seed=SEEDS, slot=SLOTS, label=LABELS, coder=CODERS, side=st.sampled_from(["ours", "theirs"]))
-    def edit_both_copies_and_merge(self, seed: int, slot: int, label: str, coder: str, side: str) -> None:
-        self.edit_both_copies(seed, slot, label, coder)
-        self.merge(slot % 2, side)
+    @rule(seed=SEEDS, slot=SLOTS, label=LABELS)
+    def edit_and_send(self, seed: int, slot: int, label: str) -> None:
+        self.add_bout(1, seed, "Ben", slot, label, undo=0)
+        self.send()
 
     @rule(index=LAPTOPS, seed=LISTED_SEEDS, slot=SLOTS, label=LABELS)
     def add_bout_in_both_places(self, index: int, seed: int, slot: int, label: str) -> None:
@@ -303,18 +291,12 @@ class Study(RuleBasedStateMachine):
         for laptop in self.laptops:
             self.write_sources(laptop)
 
-    @rule(index=LAPTOPS, seed=st.sampled_from([1, LEFT, RIGHT]))
-    def correct_a_subject_and_merge(self, index: int, seed: int) -> None:
-        self.subjects[seed] = f"rat{next(self.numbers)}"
-        self.write_sources(self.laptops[index])
-        self.merge(1 - index, "theirs")
-        STEPS["merged rows"] += 1
-
-    @rule(index=LAPTOPS)
-    def swap_region_names(self, index: int) -> None:
-        laptop = self.laptops[index]
-        laptop.region_names = {LEFT: laptop.region_names[RIGHT], RIGHT: laptop.region_names[LEFT]}
-        self.write_sources(laptop)
+    @rule()
+    def swap_region_names(self) -> None:
+        for laptop in self.laptops:
+            laptop.region_names = {LEFT: laptop.region_names[RIGHT], RIGHT: laptop.region_names[LEFT]}
+            self.write_sources(laptop)
+        self.send()
         STEPS["swaps of region names"] += 1
 
     @now_and_then
@@ -343,56 +325,36 @@ class Study(RuleBasedStateMachine):
             coding = laptop.page[seed, ""]
             kept = replace(coding, base=self.listed[seed])
             kept = kept if side == "page" else PageCoding()
-            laptop.page[seed, ""] = replace(kept, history=coding.history | {next(self.numbers)})
+            laptop.page[seed, ""] = kept
             STEPS["resolved conflicts"] += 1
 
-    @rule(index=LAPTOPS, side=st.sampled_from(["ours", "theirs"]))
-    def merge(self, index: int, side: str) -> None:
-        laptop, other = self.laptops[index], self.laptops[1 - index]
-        session = laptop.session()
-        report = merge_copy(session, other.run, lambda num: dict.fromkeys(range(1, num + 1), side))
-        titles = [conflict.partition(":")[0] for conflict in report.conflicts if "in the sheet" not in conflict]
-        listed = {(laptop.seed_of(title), title.partition(" by ")[2]) for title in titles}
-        assert not merge_copy(session, other.run).changes
-
-        for key, theirs in other.page.items():
-            ours = laptop.page.get(key, PageCoding())
-            history = ours.history | theirs.history
-            if history in (ours.history, theirs.history):
-                assert key not in listed
-                merged = ours if history == ours.history else theirs
-            elif key in listed:
-                merged = ours if side == "ours" else theirs
-                history |= {next(self.numbers)}
-                STEPS["merge conflicts"] += 1
-            else:
-                # Without a conflict, no work of either side may be lost.
-                assert ours.slots == theirs.slots or None in (ours.slots, theirs.slots)
-                merged = theirs if ours.slots is None else ours
-            laptop.page[key] = replace(merged, history=history)
-
-    def relink(self, laptop: Laptop, *arguments: object) -> None:
-        before = {path: path.read_bytes() for path in laptop.folder.glob("labels.*")}
-        assert command("relink", laptop.run, *arguments) == 0
-        assert before == {path: path.read_bytes() for path in before}
-        assert command("relink", laptop.run, *arguments, "--yes") == 0
-        laptop.sessions.clear()
-        STEPS["relinks"] += 1
+    def send(self) -> None:
+        first, second = self.laptops
+        if "Ben" in second.session().recordings.coders():
+            file = first.folder / "ben.csv"
+            file.write_bytes(second.session().merged_labels("Ben"))
+            first.page |= {key: coding for key, coding in second.page.items() if key[1] == "Ben"}
+            self.check_folds(first, more_labels=[file])
+            STEPS["exchanges"] += 1
 
     @now_and_then
-    @rule(index=LAPTOPS, moves=st.booleans(), keeps_originals=st.booleans())
-    def compress(self, index: int, moves: bool, keeps_originals: bool) -> None:
+    @rule(moves=st.booleans())
+    def compress(self, moves: bool) -> None:
         self.num_cheap_steps = 0
-        laptop = self.laptops[index]
+        laptop = self.laptops[0]
+        self.check_folds(laptop)
         old_folder = laptop.folder / laptop.paths[0].partition("/")[0]
         folder = laptop.folder / f"small{next(self.numbers)}" if moves else old_folder
         laptop.quality = laptop.quality % 5 + 2
         laptop.paths = {seed: f"{folder.name}/{path.partition('/')[2]}" for seed, path in laptop.paths.items()}
         for seed in laptop.paths:
             laptop.write_video(seed)
-        if moves and not keeps_originals:
+        if moves:
             shutil.rmtree(old_folder)
-        self.relink(laptop, *[folder] * moves)
+        with pytest.raises(UserError, match="--accept-replacement"):
+            refit(run=laptop.run)
+        self.check_folds(laptop, accept=["all"])
+        STEPS["replacements"] += 1
 
     @now_and_then
     @rule(seed=VIDEOS, is_shared=st.booleans())
@@ -405,7 +367,8 @@ class Study(RuleBasedStateMachine):
                 (folder / name).parent.mkdir(exist_ok=True)
                 (laptop.folder / laptop.paths[seed]).rename(folder / name)
                 laptop.paths[seed] = f"{folder.name}/{name}"
-                self.relink(laptop, folder)
+                self.check_folds(laptop)
+                STEPS["renames"] += 1
 
     @now_and_then
     @rule(first=LISTED_SEEDS, second=st.sampled_from([2, LEFT]))
@@ -419,7 +382,7 @@ class Study(RuleBasedStateMachine):
             for seed in (first, second):
                 laptop.write_video(seed)
             self.write_sources(laptop)
-            self.check_folds(laptop)
+            self.check_folds(laptop, accept=["all"])
 
     @now_and_then
     @rule(index=LAPTOPS, seed=st.sampled_from([2, LEFT]))
@@ -432,8 +395,7 @@ class Study(RuleBasedStateMachine):
         path = laptop.folder / laptop.paths[seed]
         laptop.write_video(seed, seconds=SECONDS - 0.5)
         with pytest.raises(UserError, match=path.name):
-            self.check_labels(laptop)
-        assert command("relink", laptop.run, "--yes") == 2
+            refit(run=laptop.run)
         laptop.write_video(seed)
 
     @now_and_then
@@ -442,12 +404,13 @@ class Study(RuleBasedStateMachine):
         self.num_cheap_steps = 0
         self.check_folds(self.laptops[index])
 
-    def check_folds(self, laptop: Laptop) -> None:
+    def check_folds(self, laptop: Laptop, **options: object) -> None:
+        laptop.sessions.clear()
         if self.conflicts(laptop):
             with pytest.raises(UserError, match="resolve"):
-                self.check_labels(laptop)
+                refit(run=laptop.run, **options)
             return
-        spec = self.check_labels(laptop)
+        spec = refit(run=laptop.run, **options)
         STEPS["comparisons of folds"] += 1
         folds = {}
         for row in read_table(spec.manifest / MANIFEST).to_pylist():

@@ -1,4 +1,4 @@
-"""Two coders continue a BORIS project in Chromium on separate copies, combine them, compress the videos and retrain."""
+"""Two coders continue a BORIS project in Chromium on two laptops, exchange labels, compress the videos and retrain."""
 
 import shutil
 import subprocess
@@ -88,27 +88,31 @@ def test_every_hand_coded_bout_is_in_the_results_exactly_once(browser: Browser, 
         press(page, "f")
         open_recording(page, shared)
         code_bouts(page, events[shared])
-    with served(ben) as url, open_page(browser, url) as page:
+    with served(ann) as url, open_page(browser, url) as page:
         open_recording(page, corrected)
         code_bouts(page, events[corrected][:1])
+
+    flowdistill(ben, "review", "run", "--coder", "Ben", "-o", "../ann/ben.csv")
+    shutil.rmtree(ben)
 
     # Ann has also added the missed bout in BORIS, and has moved the ends of that recording's bouts.
     events[corrected] = events[corrected].assign(end=events[corrected]["end"] - 0.2)
     write_project(num_missed=0)
-    assert "flowdistill resolve" in flowdistill(ann, "merge", "run", "../ben/run")
+    with served(ann) as url, open_page(browser, url) as page:
+        page.get_by_role("button", name="Choose").click()
+        page.screenshot(path=tmp_path / "conflict.png")
+        page.get_by_role("button", name="Keep page").click()
+        press(page)
+    label_files = {name: (ann / name).read_bytes() for name in ("study.boris", "ben.csv")}
 
     (ann / "small").mkdir()
     for path in events:
         options = ["-vf", "scale=96:96", "-crf", "28", "-threads", "1", f"small/{Path(path).stem}.mkv"]
         subprocess.run([ffmpeg_executable(), "-v", "error", "-i", path, *options], cwd=ann, check=True)
     shutil.rmtree(ann / "videos")
-    flowdistill(ann, "relink", "run", "small", "--yes")
+    flowdistill(ann, "fit", "run", "ben.csv", "--accept-replacement", "all")
 
     with served(ann) as url, open_page(browser, url) as page:
-        page.get_by_role("button", name="Choose").click()
-        page.screenshot(path=tmp_path / "conflict.png")
-        page.get_by_role("button", name="Keep page").click()
-        press(page)
         retrain(page)
         press(page, "v")
         page.wait_for_selector("#table td")
@@ -116,7 +120,7 @@ def test_every_hand_coded_bout_is_in_the_results_exactly_once(browser: Browser, 
         (tmp_path / "events.csv").write_bytes(page.request.get(f"{url}results/events.csv").body())
 
     assert (ann / "run/model.safetensors").is_file()
-    assert "already has" in flowdistill(ann, "merge", "run", "../ben/run")
+    assert label_files == {name: (ann / name).read_bytes() for name in label_files}
     coded = pd.read_csv(tmp_path / "events.csv").query("source == 'hand'").sort_values(["observation", "start"])
     assert [Path(name).stem for name in coded["observation"]] == [Path(path).stem for path in truth["path"]]
     assert list(coded["label"]) == list(truth["label"])

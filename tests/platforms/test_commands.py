@@ -30,6 +30,7 @@ from desktop import (
     wait_until,
 )
 from small_fit import CLASSES, square_frames, write_clips, write_video
+from study_files import coded_bouts, refit
 from tiny_backbones import tiny_backbone
 
 import flowdistill
@@ -159,21 +160,19 @@ def test_no_label_is_lost_while_another_program_has_the_codings_open(project: Pa
     assert [record.labels for record in Session(project / "run").store.video_records] == [("跳ぶ",), ("跳ぶ",)]
 
 
-def test_merge_adds_the_labels_from_a_copy_on_another_drive(project: Path, other_drive: Path) -> None:
+def test_labels_are_exported_from_a_copy_on_another_drive(project: Path, other_drive: Path) -> None:
     copy = shutil.copytree(project, other_drive / PROJECT)
-    ours = Session(project / "run")
-    first, second, *_ = ours.labels.videos
-    ours.save([{"action": "label", "video": first, "label": "ours"}])
-    Session(copy / "run").save([{"action": "label", "video": video, "label": "跳ぶ"} for video in (first, second)])
-
-    assert main(["merge", "run", str(copy / "run")]) == 2
-    run("merge", "run", copy / "run", "--ours", "all")
+    exported = copy / "ラベル.csv"
+    run("review", copy / "run", "-o", exported)
     run("resolve", "run")
+    shutil.copy(exported, project)
+    run("fit", "run", exported.name, "--dry-run")
 
-    assert {record.labels for record in Session(project / "run").store.video_records} == {("ours",), ("跳ぶ",)}
+    pd.read_csv(exported).assign(label="other").to_csv(project / exported.name, index=False)
+    assert main(["fit", "run", exported.name, "--dry-run"]) == 2
 
 
-def test_relink_finds_recordings_that_were_moved_to_another_drive(tmp_path: Path, other_drive: Path) -> None:
+def test_fit_finds_recordings_that_were_moved_to_another_drive(tmp_path: Path, other_drive: Path) -> None:
     labels, study = tmp_path / PROJECT / "events.csv", tmp_path / PROJECT / "run"
     videos = [tmp_path / PROJECT / "videos" / name for name in ("a 鼠.mp4", "b.mp4")]
     for seed, video in enumerate(videos):
@@ -185,15 +184,14 @@ def test_relink_finds_recordings_that_were_moved_to_another_drive(tmp_path: Path
     (archive / "b.mp4").rename(archive / "renamed.mp4")
     original = labels.read_bytes()
 
-    # Without input, the command must neither fail nor assume consent.
-    subprocess.run([FLOWDISTILL, "relink", study, archive], stdin=subprocess.DEVNULL, check=True)
-    assert labels.read_bytes() == original
-    run("relink", study, archive, "--yes")
+    refit(run=study, videos=str(archive))
+    assert coded_bouts(study) == {name: [(LABELS["fall"], 0.2, 0.4)] for name in ("a 鼠", "renamed")}
 
-    paths = [(labels.parent / path).resolve() for path in pd.read_csv(labels)["path"]]
-    assert paths == [(archive / name).resolve() for name in ("a 鼠.mp4", "renamed.mp4")]
-    assert b"\r\r" not in labels.read_bytes()
+    write_video(archive / "renamed.mp4", square_frames("fall", 7))
+    assert main(["fit", str(study), "--dry-run"]) == 2
+    refit(run=study, accept=[str(archive / "renamed.mp4")])
     run("fit", study, "--dry-run")
+    assert labels.read_bytes() == original
 
 
 def test_a_changed_plugin_in_a_run_needs_approval(project: Path) -> None:

@@ -10,12 +10,10 @@ from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
-from flowdistill.labels.source import CONFLICT_CHECK, REPLACED_CHECK
+from flowdistill.labels.source import CONFLICT_CHECK
 from flowdistill.study.codings.edits import Edit, rename_labels
 from flowdistill.study.codings.file_format import (
-    LENGTH_TOLERANCE_SECONDS,
     ClassStyle,
-    CodedVideo,
     CodingRecord,
     Settings,
     VideoRecord,
@@ -23,7 +21,6 @@ from flowdistill.study.codings.file_format import (
 from flowdistill.study.codings.store import CodingStore
 from flowdistill.temporal.colors import PALETTE
 from pipeline_lib.artifacts.checksums import digest
-from pipeline_lib.datasets.matching import video_stem
 from pipeline_lib.datasets.schema import Finding
 from pipeline_lib.utils.errors import first_few
 
@@ -36,15 +33,11 @@ MISSING_CLASS_WARNING = (
 CONFLICT_REFUSAL = "These labels have also changed in the label file. First choose which version to keep."
 _UNUSED_WARNING = (
     "Some labels from `review` are not used, because their video, region or clip is not part of the study: {}. They "
-    "apply again when it is back. If you have compressed or converted the videos, run `flowdistill relink RUN`."
+    "apply again when it is back. If you have converted a video, pass `--accept-replacement NAME=FILE` to `fit`."
 )
 _CONFLICT_ERROR = (
     "Labels were changed both in your label file and in `review`: {}. To compare the two versions and choose, run "
     "`flowdistill resolve RUN`."
-)
-REPLACED_ERROR = (
-    "Some videos are no longer the files that were coded in `review`: {}. To attach the labels to remuxed or "
-    "compressed copies, or to set them aside, run `flowdistill relink RUN`, followed by their folder if it is new."
 )
 
 
@@ -113,11 +106,6 @@ class Codings(ABC):
     def _edit(self, target: int, steps: Sequence[Sequence[Edit]]) -> None:
         """Apply consecutive steps of one coder to one target, and put the result into the store."""
 
-    @property
-    @abstractmethod
-    def video_files(self) -> dict[str, CodedVideo]:
-        """The files of the study, by content."""
-
     @abstractmethod
     def _is_used(self, record: VideoRecord) -> bool:
         """Return whether a record belongs to any target."""
@@ -143,23 +131,6 @@ class Codings(ABC):
                 )
                 conflicts.append(Conflict(None, "", f"The class {label}", difference, label))
         return conflicts + self._target_conflicts()
-
-    def replaced_videos(self) -> list[str]:
-        """Describe the files that have the path of a coded video, apart from its suffix, but a different content."""
-        unused = self.unused_records()
-        files = self.video_files if unused else {}
-        by_path = {video_stem(file.name): file for file in files.values()}
-
-        descriptions = set()
-        for coded in (record.video for record in unused if record.video.content not in files):
-            file = by_path.get(video_stem(coded.name))
-            if file is None:
-                continue
-            change = ""
-            if coded.seconds and file.seconds and abs(coded.seconds - file.seconds) > LENGTH_TOLERANCE_SECONDS:
-                change = f" lasted {coded.seconds:.2f} s when it was coded, and now lasts {file.seconds:.2f} s"
-            descriptions.add(file.name + change)
-        return sorted(descriptions)
 
     @property
     def file_classes(self) -> tuple[str, ...]:
@@ -206,26 +177,16 @@ class Codings(ABC):
     def warnings(self) -> list[str]:
         """Describe the stored labels that have no effect."""
         titles = [record.title for record in self.unused_records()]
-        return [_UNUSED_WARNING.format(first_few(titles))] if titles and not self.replaced_videos() else []
+        return [_UNUSED_WARNING.format(first_few(titles))] if titles else []
 
-    def replacement_errors(self) -> list[str]:
-        """Explain that coded videos have been replaced, if any have."""
-        videos = self.replaced_videos()
-        return [REPLACED_ERROR.format(first_few(videos))] if videos else []
-
-    def conflict_errors(self) -> list[str]:
+    def errors(self) -> list[str]:
         """Explain that there are ``conflicts``, if there are any."""
         titles = [conflict.title for conflict in self.conflicts()]
         return [_CONFLICT_ERROR.format(first_few(titles))] if titles else []
 
-    def errors(self) -> list[str]:
-        """Describe what the user has to decide before any model or result can be computed."""
-        return self.replacement_errors() + self.conflict_errors()
-
     def findings(self) -> list[Finding]:
         """Return the ``errors`` as findings, which let ``review`` open a run on which ``fit`` refuses to train."""
-        errors = {REPLACED_CHECK: self.replacement_errors(), CONFLICT_CHECK: self.conflict_errors()}
-        return [Finding(check, "warning", error, 0, "") for check in errors for error in errors[check]]
+        return [Finding(CONFLICT_CHECK, "warning", error, 0, "") for error in self.errors()]
 
     def apply(self, steps: Iterable[Sequence[tuple[int | None, Edit]]]) -> None:
         """Apply steps within a transaction of the store.
@@ -293,7 +254,6 @@ class Codings(ABC):
             renamed = record.renamed({label: name})
             if renamed != record:
                 records[record.key] = renamed
-        # A rename does not make new versions, because `merge` repeats it in the other copy before it compares them.
         self.store.replace(records)
 
         listed = {listed: settings.renamed.get(listed, listed) for listed in self._listed_classes}

@@ -52,11 +52,6 @@ class ClipCodings(Codings):
         record = self.store.records.get(self.keys[target])
         return record if isinstance(record, ClipRecord) else None
 
-    @property
-    def video_files(self) -> dict[str, CodedVideo]:
-        """The files of the study, by content."""
-        return {file.content: file for file in self.files if file}
-
     def _is_used(self, record: VideoRecord) -> bool:
         return record.key in self._targets
 

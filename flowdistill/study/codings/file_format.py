@@ -46,6 +46,7 @@ class CodedVideo(_Model):
     seconds: float | None = None
     size: tuple[PositiveInt, PositiveInt] | None = None
     """The width and height of a recording, in pixels."""
+    fps: float | None = None
 
 
 class _Record(_Model):
@@ -57,12 +58,8 @@ class _Record(_Model):
     edited: str = ""
     step: int = 0
     """The latest step that changed the record. The page sends it back, so that an outdated tab is detected."""
-    versions: dict[str, int] = {}
-    """A version vector: how many changes each session has made. It tells a newer copy from a diverged one."""
-
-    def descends_from(self, other: "_Record") -> bool:
-        """Return whether this record includes every change that was made to ``other``."""
-        return all(self.versions.get(session, 0) >= count for session, count in other.versions.items())
+    versions: dict[str, int] = Field(default={}, exclude=True)
+    """Unused. Existing runs have this key in their files."""
 
     def has_same_content(self, other: "_Record") -> bool:
         """Return whether two records are equal apart from their history."""
@@ -100,10 +97,10 @@ class Settings(_Record):
     renamed_digests: dict[str, str] = {}
     """A digest of the labels that the label files had for each class in ``renamed``, by which a change is detected."""
     former_names: dict[str, str] = {}
-    """Like ``renamed``, but for all classes. Earlier models and other copies of the run may use the former names."""
+    """Like ``renamed``, but for all classes. Earlier models may use the former names."""
     training_coder: str | None = None
     copies: tuple[tuple[str, str], ...] = ()
-    """The digests of each video and of a copy that ``relink`` has confirmed. Only ``merge`` uses them."""
+    """The old and the new checksum of each accepted replacement. Exported labels may still state the old one."""
 
     @property
     def key(self) -> RecordKey:
@@ -263,8 +260,7 @@ class CodingRecord(_Record):
 
     def attached_to(self, video: CodedVideo) -> Self:
         """Move the record to another copy of its video. If that is only a little longer, so are the last marks."""
-        box = self.area.scaled(self.video.size, video.size).box if self.area else None
-        record = self.model_copy(update={"video": video, "box": box})
+        record = self.model_copy(update={"video": video})
         old_end, new_end = self.video.seconds, video.seconds
         if old_end is None or new_end is None or old_end == new_end:
             return record

@@ -159,7 +159,9 @@ class RecordingCodings(Codings):
     def __init__(self, store: CodingStore, recordings: Sequence[Recording]) -> None:
         codings = [coding for recording in recordings for coding in recording.codings.values()]
         events = [event for coding in codings for event in coding.events]
-        super().__init__(store, ((event.label, f"{event.end - event.start:.3f}") for event in events))
+        labels = [(event.label, f"{event.end - event.start:.3f}") for event in events]
+        unseen = {label for coding in codings for label in coding.classes} - {event.label for event in events}
+        super().__init__(store, [*labels, *((label, "") for label in unseen)])
         self.listed = recordings
         self.parts = list(map(trial_parts, recordings))
         files = [(file.name, file.content) for recording in recordings for file in recording.videos]
@@ -212,12 +214,6 @@ class RecordingCodings(Codings):
 
     def _record(self, part: Part, coder: str) -> CodingRecord | None:
         return self._part_records(part).get(coder.casefold())
-
-    @property
-    def video_files(self) -> dict[str, CodedVideo]:
-        """The files of the study, by content."""
-        files = [file for recording in self.listed for file in recording.videos]
-        return {file.content: CodedVideo(**file._asdict()) for file in files}
 
     def _is_used(self, record: VideoRecord) -> bool:
         self._attach_records()
@@ -310,7 +306,8 @@ class RecordingCodings(Codings):
                 conflicts.append(Conflict(target, coder, listed.title, difference))
             coding = marks.coding(styles)
             own_records = [record for record in records if record.key.coder == key]
-            coding.is_blind = coder not in listed.codings and all(record.is_blind for record in own_records)
+            was_blind = coder not in listed.codings or listed.codings[coder].is_blind
+            coding.is_blind = was_blind and all(record.is_blind for record in own_records)
             codings[coder] = coding
 
         colors = {label: style.color for label, style in styles.items()}
@@ -388,7 +385,7 @@ class RecordingCodings(Codings):
     def _spliced(self, part: Part, coder: str, marks: Marks, listed: Marks) -> CodingRecord:
         """Return a coder's record of a file with new marks for one trial. The marks of other trials are kept."""
         seconds = part.file.seconds if math.isfinite(part.file.seconds) else None
-        video = CodedVideo(name=part.file.name, content=part.file.content, seconds=seconds, size=part.file.size)
+        video = CodedVideo(**part.file._asdict() | {"seconds": seconds})
         record = self._record(part, coder)
         if record is None:
             region, box = (part.region.name, part.region.box) if part.region else ("", None)
@@ -399,8 +396,7 @@ class RecordingCodings(Codings):
             kept = self._with_later_classes(Marks(record.marks).crop(outside), record.classes, Marks())
             marks = Marks.join([kept, marks], part.span)
             listed = Marks.join([Marks(record.copied).crop(outside), listed], part.span)
-        # Adjacent trials stay separate, because each of them is merged as a whole.
-        record = record.with_marks(merge_spans([*record.periods, part.span], join_adjacent=False), marks, listed)
+        record = record.with_marks(merge_spans([*record.periods, part.span]), marks, listed)
         return record.model_copy(update={"video": video, "classes": tuple(self.styles)})
 
     def _discard(self, target: int, coder: str) -> None:

@@ -54,7 +54,7 @@ class Step:
     """The changes that are saved, and undone, together.
 
     Attributes:
-        id: A random number, so that steps in different copies of a run never share one.
+        id: A random number, so that the steps of different sessions never share one.
         author: The person who makes the changes.
         before: The previous state of each changed record, which is None for a new one.
         after: The new state of each changed record, which is None for a deleted one.
@@ -83,11 +83,6 @@ def _parse(path: Path, content: bytes, signature: object) -> _File:
     return _File(signature, digest(content.decode()), record)
 
 
-def archive_file(folder: Path, name: str, content: bytes) -> None:
-    """Keep a discarded version of a file in the history of a folder ``codings/``, under a name with today's date."""
-    write_bytes(folder / HISTORY / f"{datetime.now():%Y%m%d}-{secrets.token_hex(3)}-{name}", content)
-
-
 class CodingStore:
     """The records of a run. Several threads and processes may use one folder at the same time.
 
@@ -105,7 +100,7 @@ class CodingStore:
         self.records: dict[RecordKey, Record] = {}
         self.lock = threading.RLock()
         self._files: dict[str, _File] = {}
-        self._names: dict[RecordKey, str] = {}
+        self._names: dict[RecordKey, list[str]] = {}
         self._journal: dict[str, str | None] = {}
         self._session = secrets.token_hex(6)
         self._step: Step | None = None
@@ -184,30 +179,25 @@ class CodingStore:
 
     def _index(self, files: dict[str, _File]) -> None:
         """Choose the file of each record. A file manager or a sync service may have left a second copy of one."""
-        names: dict[RecordKey, str] = {}
+        names: dict[RecordKey, list[str]] = {}
         for name in sorted(files):
             record = files[name].record
-            other_name = names.setdefault(record.key, name)
-            other = files[other_name].record
-            is_newer = record.descends_from(other)
-            is_older = other.descends_from(record)
-            if is_newer == is_older and not record.has_same_content(other):
+            names.setdefault(record.key, []).append(name)
+            other_name = names[record.key][0]
+            if not record.has_same_content(files[other_name].record):
                 raise UserError(
                     f"{other_name} and {name} in {self.folder} are different versions of {record.title}. Move the "
                     "one that you do not want out of that folder."
                 )
-            if is_newer and not is_older:
-                names[record.key] = name
         self._files = files
         self._names = names
-        self.records = {key: files[name].record for key, name in names.items()}
+        self.records = {key: files[copies[0]].record for key, copies in names.items()}
 
     @contextmanager
-    def transaction(self, author: str, dry_run: bool = False) -> Iterator[Step]:
+    def transaction(self, author: str) -> Iterator[Step]:
         """Lock the folder, and save everything that the block passes to ``put`` as one step.
 
         When the block has ended, the step is on disk. After an error or a crash, either all of it is saved or none.
-        With ``dry_run``, the changes are visible within the block and are then dropped.
         """
         with self.lock, artifact_lock(self.folder):
             self.refresh()
@@ -218,10 +208,7 @@ class CodingStore:
             step = self._step = Step(1 + secrets.randbits(40), author)
             try:
                 yield step
-                if dry_run:
-                    self.records = previous
-                else:
-                    self._commit(step)
+                self._commit(step)
             except BaseException:
                 self.records = previous
                 raise
@@ -244,16 +231,8 @@ class CodingStore:
                 "edited": now,
                 "step": self._step.id,
             }
-            stamped[record.key] = self._as_new_version(record.model_copy(update=history))
+            stamped[record.key] = record.model_copy(update=history)
         self.replace(stamped)
-
-    def _as_new_version(self, record: Record) -> Record:
-        """Make a record descend from the one that it replaces."""
-        versions = dict(record.versions)
-        for session, count in self.records.get(record.key, _NO_SETTINGS).versions.items():
-            versions[session] = max(count, versions.get(session, 0))
-        versions[self._session] = versions.get(self._session, 0) + 1
-        return record.model_copy(update={"versions": versions})
 
     def replace(self, records: Mapping[RecordKey, Record | None]) -> None:
         """Store records exactly as they are, as part of the current transaction. None deletes a record."""
@@ -271,17 +250,19 @@ class CodingStore:
     def _commit(self, step: Step) -> None:
         contents: dict[str, str | None] = {}
         for key, record in step.after.items():
-            if record is None:
-                contents |= {name: None for name, file in self._files.items() if file.record.key == key}
-            else:
-                name = self._names.get(key) or file_name(record)
+            # A second copy of the file would otherwise become a different version.
+            contents |= dict.fromkeys(self._names.get(key, ()))
+            if record is not None:
+                name = self._names[key][0] if key in self._names else file_name(record)
                 if name in self._files and self._files[name].record.key != key:
                     name = f"{secrets.token_hex(3)}-{name}"
                 contents[name] = record.to_json().decode()
 
         history = self.folder / HISTORY
         for record in step.discarded:
-            archive_file(self.folder, file_name(record), record.to_json())
+            write_bytes(
+                history / f"{datetime.now():%Y%m%d}-{secrets.token_hex(3)}-{file_name(record)}", record.to_json()
+            )
         for name in contents:
             check_not_in_use(self.folder / name)
         if len(contents) > 1:
@@ -329,11 +310,5 @@ class CodingStore:
                 current = self.records.get(key)
                 if current is None or not current.has_same_content(expected[key] or current.emptied()):
                     raise UserError(f"Cannot {action} this step, because its labels have been edited since.")
-                # An empty record remains, so that merging an older copy of the run cannot bring the step back.
-                record = record or current.emptied()
-                before, after = step.before[key], step.after[key]
-                if before and after and before.versions == after.versions:
-                    self.replace({key: record.model_copy(update={"versions": current.versions})})
-                else:
-                    self.replace({key: self._as_new_version(record)})
+                self.replace({key: record or current.emptied()})
         del self._steps[reversal.id]

@@ -238,7 +238,7 @@ def _is_overruled(point: float, known: Sequence[Span], own: Sequence[Span], gaps
     return any(start <= point < end or (point == end and has_stopped) for start, end in known)
 
 
-def _fill(first: Coding, second: Coding, classes: Iterable[str]) -> Coding:
+def fill_coding(first: Coding, second: Coding, classes: Iterable[str]) -> Coding:
     """Complete a coding with a second one, which applies to each class only where the first leaves it unknown."""
     filled = Coding(annotated=merge_spans([*first.annotated, *second.annotated]))
     for label in classes:
@@ -299,7 +299,7 @@ def combine_coders(recording: Recording, codings: Mapping[str, Coding], preferre
     halves = [_split_off_isolated(codings[coder]) for coder in ranked if coder != preferred]
     combined = codings[ranked[0]] if ranked[0] == preferred else Coding()
     for finished, _ in halves:
-        combined = _fill(combined, finished, recording.colors)
+        combined = fill_coding(combined, finished, recording.colors)
     handovers: dict[str, list[float]] = defaultdict(list)
     for coding in codings.values():
         done = [*_finished(coding), *coding.reviewed]
@@ -317,7 +317,7 @@ def combine_coders(recording: Recording, codings: Mapping[str, Coding], preferre
                 repeated.append(event)
         events = [event for event in isolated.events if event not in repeated]
         annotated = subtract_spans(isolated.annotated, [Span(event.start, event.end) for event in repeated])
-        combined = _fill(combined, replace(isolated, events=events, annotated=annotated), recording.colors)
+        combined = fill_coding(combined, replace(isolated, events=events, annotated=annotated), recording.colors)
     return recording.with_labels(combined, ranked[0])
 
 

@@ -5,7 +5,7 @@ import os
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
-from itertools import pairwise
+from itertools import chain, islice, pairwise
 from pathlib import Path
 
 import av
@@ -22,6 +22,7 @@ from flowdistill.study.label_files.coders import (
     warn_of_divided_classes,
     with_first_coder,
 )
+from flowdistill.study.label_files.exchange import check_boxes, combine_files, with_known_classes, with_local_paths
 from flowdistill.study.label_files.pieces import join_rows
 from flowdistill.study.label_files.subjects import assign_subjects
 from flowdistill.study.sheet import NOT_IN_SHEET, Entry, entry_warnings, read_sheet, real_path, sheet_entries
@@ -36,13 +37,14 @@ from pipeline_lib.datasets.reserved_labels import ACCEPTED, ANNOTATED, ASSISTED,
 from pipeline_lib.datasets.schema import UNLABELED, LabelNotes
 from pipeline_lib.datasets.table_paths import path_parts
 from pipeline_lib.datasets.times import UNITS_HINT
-from pipeline_lib.utils.errors import UserError
+from pipeline_lib.utils.errors import UserError, first_few
 from pipeline_lib.utils.storage import StorageError, as_path, is_remote, local_copy
 from pipeline_lib.video.content import printable
 from pipeline_lib.video.probe import READING_OPTIONS, Probe
 from pipeline_lib.video.timing import main_stream
 
 _MIN_TAIL_SECONDS = 10.0
+_ABSENT = "absent"
 
 
 def _rows_by_file(
@@ -81,6 +83,8 @@ def _rows_by_file(
 
 def _frame_times(file: str, probe: Probe) -> np.ndarray:
     """Return the player time of each frame, from the timestamps, since the frame rate may vary."""
+    if probe.problem == _ABSENT:
+        return np.arange(0, probe.seconds or 0, 1 / (probe.fps or probe_durations([file])[file].fps or 1))
     with (
         local_copy(as_path(file)) as copy,
         av.open(f"file:{copy}", options=READING_OPTIONS, metadata_errors="ignore") as container,
@@ -250,6 +254,12 @@ def _set_unscored(recording: Recording, rows: Sequence[Row], ethogram: set[str],
         )
 
 
+def _exported_classes(rows: Iterable[Row]) -> set[str]:
+    """Return the classes that exported rows were scored for, including those that never occurred."""
+    ethograms = {row.ethogram for row in rows if row.export and row.ethogram}
+    return {label for ethogram in ethograms for label in ethogram} - {"", BACKGROUND}
+
+
 def _annotate(recording: Recording, rows: Sequence[Row], ethogram: set[str], notes: LabelNotes) -> None:
     """Fill in a recording from its rows, whose times are in seconds."""
     recording.group = _only_value(rows, (row.group for row in rows), "group")
@@ -260,7 +270,9 @@ def _annotate(recording: Recording, rows: Sequence[Row], ethogram: set[str], not
         coded = recording.coded_by(coder)
         _set_labels(coded, coder_rows, ethogram, notes)
         if coded.annotated or coded.checked:
-            recording.codings[coder] = coded.coding
+            is_blind = all(row.export and row.export.is_blind for row in coder_rows if row.span)
+            classes = tuple(sorted(_exported_classes(coder_rows)))
+            recording.codings[coder] = replace(coded.coding, is_blind=is_blind and bool(classes), classes=classes)
 
 
 def _set_labels(recording: Recording, rows: Sequence[Row], ethogram: set[str], notes: LabelNotes) -> None:
@@ -463,7 +475,7 @@ def _check_unstated_units(rows_by_file: Mapping[str, list[Row]], probes: Mapping
     for file, rows in rows_by_file.items():
         minutes = (1.05 * (probes[file].seconds or 0) + END_TOLERANCE_SECONDS) / 60
         for row in rows:
-            if row.span and (row.unit != "unstated" or row.span.end > minutes):
+            if row.span and (row.export or row.unit != "unstated" or row.span.end > minutes):
                 return []
             if row.span and row.is_event:
                 events.append(row)
@@ -504,8 +516,8 @@ def _unify_spellings(rows: Sequence[Row]) -> list[Row]:
     return [row._replace(label=spellings.get(row.label, row.label), rater=coders[row.rater.casefold()]) for row in rows]
 
 
-def _read_annotations(dataset: FitDataset, notes: LabelNotes) -> list[Row]:
-    """Read the rows of all label files, with their subsets and their final class names."""
+def _read_annotations(dataset: FitDataset, notes: LabelNotes) -> dict[str, list[Row]]:
+    """Read the rows of the ``annotations``, under the key "", and those of each further label file, under its path."""
     classes = ClassMap(dataset.classes)
     rows = []
     paths = annotation_paths(dataset)
@@ -514,7 +526,16 @@ def _read_annotations(dataset: FitDataset, notes: LabelNotes) -> list[Row]:
         for row in read_rows(path, dataset.columns, notes, classes):
             annotation = f"{key} {row.annotation}".strip() if len(paths) > 1 else row.annotation
             rows.append(row._replace(subset=row.subset or subset, annotation=annotation))
-    rows = _unify_spellings(rows)
+    sources = {"": rows}
+    for file in dataset.more_labels:
+        sources[file] = read_rows(as_path(file), dataset.columns, notes, classes)
+
+    all_rows = _unify_spellings([row for source_rows in sources.values() for row in source_rows])
+    renamed = iter(_rename_classes(all_rows, classes, notes))
+    return with_known_classes({file: list(islice(renamed, len(sources[file]))) for file in sources})
+
+
+def _rename_classes(rows: list[Row], classes: ClassMap, notes: LabelNotes) -> list[Row]:
     if not classes:
         return rows
 
@@ -534,7 +555,7 @@ def _read_study(dataset: FitDataset, index: VideoIndex, notes: LabelNotes) -> tu
     if not dataset.sheet:
         return regions, []
 
-    entries = sheet_entries(read_sheet(Path(dataset.sheet)), regions, index.files(), index.roots[0], index.new_folder)
+    entries = sheet_entries(read_sheet(Path(dataset.sheet)), regions, index.files(), index.roots[0], index.relocation)
     for warning in entry_warnings(entries):
         notes.warn("{}", warning)
     return regions, entries
@@ -548,8 +569,64 @@ def _video_files(probes: Mapping[str, Probe], index: FileIndex) -> dict[str, Vid
         seconds = round(probe.start_offset + (probe.seconds or 0.0), 6)
         content = probe.sampled_digest or probe.content_digest
         size = (probe.width or 0, probe.height or 0)
-        files[file] = VideoFile(printable(index.relative(file)), content, seconds, size)
+        files[file] = VideoFile(printable(index.relative(file)), content, seconds, size, probe.fps)
     return files
+
+
+def _folder_rows(dataset: FitDataset, index: VideoIndex, notes: LabelNotes) -> list[Row]:
+    """List each video in the folder of a run as unlabeled."""
+    if not dataset.more_labels:
+        notes.format = "no labels"
+    # Further roots are only there for the videos that the sheet lists.
+    files = [*dataset.whereabouts.coded, *index.files()]
+    files = [file for file in dict.fromkeys(files) if as_path(file).is_relative_to(index.roots[0])]
+    files.sort(key=lambda file: split_suffix(file)[1] in RAW_SUFFIXES)
+    return [Row(index.roots[0], file, subset=UNLABELED, is_located=True) for file in files]
+
+
+def _probe_videos(files: Sequence[str], absent: Mapping[str, VideoFile]) -> dict[str, Probe]:
+    """Probe videos. Those that are ``absent`` are described as they were when they were labeled."""
+    probes = probe_durations([file for file in files if file not in absent])
+    for file in absent.keys() & files:
+        _, content, seconds, size, fps = absent[file]
+        width, height = size or (None, None)
+        probes[file] = Probe(
+            fps=fps, height=height, width=width, content_digest=content, seconds=seconds, problem=_ABSENT, usable=True
+        )
+    return probes
+
+
+def _match_videos(
+    dataset: FitDataset,
+    sources: Mapping[str, list[Row]],
+    entries: Sequence[Entry],
+    index: VideoIndex,
+    notes: LabelNotes,
+    problems: list[str],
+) -> dict[str, dict[str, list[Row]]]:
+    """Group the rows of each source by their video. The sources are keyed by their names for messages."""
+    # Labels may refer to a sequence of files by its name in the sheet. Their times are then relative to the first file.
+    first_files = {alias: entry.observation.files[0] for entry in entries for alias in entry.aliases}
+    spellings = {real_path(file): file for entry in entries for file in entry.observation.files}
+    first_name = first_few(list(filter(None, dataset.annotations.values())), 3)
+
+    matched = {}
+    for source, rows in sources.items():
+        rows = [row._replace(path=first_files.get(row.path.rstrip("/"), row.path)) for row in rows]
+        rows = with_local_paths(rows, source, index, set(spellings.values()), dataset.whereabouts)
+        by_file = count_empty_annotations(_rows_by_file(rows, index, notes, problems), notes)
+        matched[source or first_name] = {spellings.setdefault(real_path(file), file): by_file[file] for file in by_file}
+    return matched
+
+
+def _sources_of(files: Sequence[str], matched: Mapping[str, Mapping[str, list[Row]]]) -> list[str]:
+    """List the sources that have something to say about any of the files, or else the first source."""
+    sources = []
+    for position, (source, rows_by_file) in enumerate(matched.items()):
+        rows = [row for file in files for row in rows_by_file.get(file, ())]
+        if any(position == 0 or row.subset != UNLABELED for row in rows):
+            sources.append(source)
+    return sources or list(matched)[:1]
 
 
 def read_label_files(dataset: FitDataset, notes: LabelNotes | None = None) -> list[Recording]:
@@ -568,28 +645,23 @@ def read_label_files(dataset: FitDataset, notes: LabelNotes | None = None) -> li
     """
     notes = notes or LabelNotes()
     index = VideoIndex.of(dataset)
-    rows = _read_annotations(dataset, notes)
+    sources = _read_annotations(dataset, notes)
     if not dataset.annotations:
-        notes.format = "no labels"
-        # Further roots are only there for the videos that the sheet lists.
-        files = [file for file in index.files() if as_path(file).is_relative_to(index.roots[0])]
-        files.sort(key=lambda file: split_suffix(file)[1] in RAW_SUFFIXES)
-        rows = [Row(index.roots[0], file, subset=UNLABELED) for file in files]
-    ethogram = {row.label for row in rows if row.is_event}
-
-    regions, entries = _read_study(dataset, index, notes)
-    # Labels may refer to a sequence of files by its name in the sheet. Their times are then relative to the first file.
-    first_files = {alias: entry.observation.files[0] for entry in entries for alias in entry.aliases}
-    rows = [row._replace(path=first_files.get(row.path.rstrip("/"), row.path)) for row in rows]
+        sources[""] = _folder_rows(dataset, index, notes)
+    rows = [row for source_rows in sources.values() for row in source_rows]
+    ethogram = {row.label for row in rows if row.is_event} | _exported_classes(rows)
 
     problems: list[str] = []
-    rows_by_file = count_empty_annotations(_rows_by_file(rows, index, notes, problems), notes)
-    in_sheet = {real_path(file): file for entry in entries for file in entry.observation.files}
-    unlisted_rows = {file: rows for file, rows in rows_by_file.items() if real_path(file) not in in_sheet}
-    rows_by_file = {in_sheet.get(real_path(file), file): rows for file, rows in rows_by_file.items()}
-    probes = probe_durations([*in_sheet.values(), *unlisted_rows])
+    regions, entries = _read_study(dataset, index, notes)
+    matched = _match_videos(dataset, sources, entries, index, notes, problems)
+    rows_by_file = defaultdict(list)
+    for file, file_rows in chain.from_iterable(by_file.items() for by_file in matched.values()):
+        rows_by_file[file] += file_rows
+    in_sheet = dict.fromkeys(file for entry in entries for file in entry.observation.files)
+    unlisted_rows = {file: rows for file, rows in rows_by_file.items() if file not in in_sheet}
+    probes = _probe_videos([*in_sheet, *unlisted_rows], dataset.whereabouts.absent)
     for path in filter(None, regions):
-        if not any(names_video(path, file) for file in probes):
+        if not any(names_video(path, file) for file in [*probes, *index.relocation.moved]):
             notes.warn("There are regions for videos that are not among the recordings: {}.", path)
 
     labeled: list[tuple[Recording, list[Row]]] = []
@@ -599,10 +671,19 @@ def read_label_files(dataset: FitDataset, notes: LabelNotes | None = None) -> li
         try:
             for position, entry in enumerate(group):
                 group[position], total = entry.measure([probes[file] for file in entry.observation.files])
-            group_rows = _rows_of_files(group[0], total, rows_by_file, probes, ethogram, notes, problems)
-            videos = tuple(video_files[file] for file in group[0].observation.files)
-            trials = _label_trials(group, total, group_rows, ethogram, notes)
-            labeled += [(replace(recording, videos=videos), trial_rows) for recording, trial_rows in trials]
+            group_files = group[0].observation.files
+            boxes = list(dict.fromkeys(entry.observation.region for entry in group))
+            for file in group_files:
+                check_boxes(rows_by_file[file], boxes, dataset.regions or "the run", video_files[file].content)
+
+            trials = {}
+            for source in _sources_of(group_files, matched):
+                group_rows = _rows_of_files(group[0], total, matched[source], probes, ethogram, notes, problems)
+                trials[source] = _label_trials(group, total, group_rows, ethogram, notes)
+            videos = tuple(video_files[file] for file in group_files)
+            for versions in zip(*trials.values(), strict=True):
+                recording, trial_rows = combine_files(dict(zip(trials, versions, strict=True)), ethogram)
+                labeled.append((replace(recording, videos=videos), trial_rows))
         except UserError as error:
             problems.append(str(error))
     _warn_of_tails(labeled, notes)
@@ -610,5 +691,6 @@ def read_label_files(dataset: FitDataset, notes: LabelNotes | None = None) -> li
     listed = with_first_coder(with_subjects, rows)
     warn_of_divided_classes(listed, notes)
     _warn_of_split_subjects(listed, notes)
-    raise_bad_rows(problems or _check_unstated_units(rows_by_file, probes))
+    for by_file in matched.values():
+        raise_bad_rows(problems or _check_unstated_units(by_file, probes))
     return listed

@@ -48,7 +48,7 @@ from pipeline_lib.artifacts.layout import MANIFEST
 from pipeline_lib.artifacts.tables import read_table
 from pipeline_lib.datasets.reserved_labels import BACKGROUND
 from pipeline_lib.datasets.schema import UNLABELED
-from pipeline_lib.utils.errors import UserError
+from pipeline_lib.utils.errors import UserError, first_few
 
 WINDOWS_PER_SPAN = 5
 MIN_SPAN_SECONDS = 10.0
@@ -207,11 +207,14 @@ class Recordings:
         self._sizes = {row["path"]: (row["width"], row["height"]) for row in manifest.to_pylist()}
         recordings = read_or_recall(spec.run, lambda: read_label_files(spec.dataset), list[Recording], usable.values())
         self.codings = RecordingCodings(store, recordings)
+        files = {file for recording in recordings for file in recording.observation.files}
+        self._absent = {file: video.name for file, video in spec.dataset.whereabouts.absent.items() if file in files}
+        self._replaced = {file for file in self._absent if Path(file).exists()}
         self._results: tuple[str, StudyResults] | None = None
         self._progress: dict[tuple[str, str | None], _Progress] = {}
         # The sheet may have gained files since the last fit.
         for recording in recordings:
-            if recording.file in self._sizes:
+            if recording.file in self._sizes or recording.file in self._absent:
                 continue
             probe = probe_duration(recording.file)
             if probe.usable:
@@ -227,7 +230,7 @@ class Recordings:
         for index, original in sorted(enumerate(recordings), key=lambda entry: entry[1].title):
             # Coding such a recording would put a held-out subject into the training set.
             would_leak = original.subset == UNLABELED and (original.group or original.title) in held_out_groups
-            if original.file in usable and not would_leak:
+            if original.file in usable and not would_leak and not self._is_replaced(original):
                 video = usable[original.file].of_recording(original, self.codings.twins[original.videos[0].name])
                 self.videos[video.handle] = video
                 self._indices[video.handle] = index
@@ -246,6 +249,26 @@ class Recordings:
     def observations(self) -> list[Observation]:
         """All observations of the run, including held-out ones."""
         return [recording.observation for recording in self.codings.listed]
+
+    def _is_replaced(self, recording: Recording) -> bool:
+        return not self._replaced.isdisjoint(recording.observation.files)
+
+    def video_warnings(self) -> list[str]:
+        """Name the videos that are missing, and those that are left out because they have been replaced."""
+        replaced = [name for file, name in self._absent.items() if file in self._replaced]
+        missing = [name for file, name in self._absent.items() if file not in self._replaced]
+        warnings = []
+        if replaced:
+            warnings.append(
+                f"Some videos are not the files that were labeled: {first_few(replaced)}. Their labels can be "
+                "exported, but they are left out of the page and the results. To decide, run `flowdistill fit RUN`."
+            )
+        if missing:
+            warnings.append(
+                f"Videos are missing: {first_few(missing)}. Their labels still count. If you have converted or "
+                "deleted them, run `flowdistill fit RUN`."
+            )
+        return warnings
 
     def target(self, video: ReviewVideo) -> int:
         """Return the position of a recording in ``codings``."""
@@ -438,10 +461,16 @@ class Recordings:
             version = self.codings.store.digest
             if self._results is None or self._results[0] != version:
                 recordings = self.codings.recordings()
-                dismissed = [self._dismissed(index) for index in range(len(recordings))]
-                training = training_of(self._evaluation) if self._evaluation else None
+                kept = [index for index, recording in enumerate(recordings) if not self._is_replaced(recording)]
+                if not kept:
+                    raise UserError(" ".join(self.video_warnings()))
                 results = combine_results(
-                    recordings, self.codings.classes, self._model_ethograms(), training, dismissed, self._missing
+                    [recordings[index] for index in kept],
+                    self.codings.classes,
+                    [self._prediction(index) for index in kept],
+                    training_of(self._evaluation) if self._evaluation else None,
+                    [self._dismissed(index) for index in kept],
+                    [self._missing[index] for index in kept],
                 )
                 self._results = (version, results)
             return self._results[1]
@@ -466,6 +495,9 @@ class Recordings:
             subset = (recording.subset or "train") if recording.annotated else UNLABELED
             region = recording.region.name if recording.region else ""
             row = {"path": recording.file, "region": region, "group": recording.group, "subset": subset}
+            files = dict(zip(recording.observation.files, recording.videos, strict=True))
+            row["checksum"] = files[recording.file].content
+            row["box"] = " ".join(map(str, recording.region.box)) if recording.region else ""
             if recording.group == recording.observation.subject and not recording.annotated:
                 # A row without times applies to all trials of its video, and the sheet already names this subject.
                 row["group"] = ""
@@ -473,10 +505,13 @@ class Recordings:
                 yield row
             # Of equally complete codings, `fit` uses the one that comes first.
             for coder in sorted(recording.codings, key=lambda name: name != recording.coder):
-                for label, start, end, _ in recording.codings[coder].rows():
+                coding = recording.codings[coder]
+                details = {
+                    "coder": coder,
+                    "subject": recording.observation.subject,
+                    "scored_classes": "|".join(self.codings.classes),
+                    "blind": "yes" if coding.is_blind else "no",
+                }
+                for label, start, end, _ in coding.rows():
                     times = recording.observation.in_file(start, min(end, recording.seconds))
-                    yield (
-                        row
-                        | times._asdict()
-                        | {"label": label, "coder": coder, "subject": recording.observation.subject}
-                    )
+                    yield row | details | times._asdict() | {"label": label, "checksum": files[times.path].content}

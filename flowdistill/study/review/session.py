@@ -1,11 +1,11 @@
 """Open a run of ``flowdistill fit`` for review: save edits, retrain the model, and record the learning curve."""
 
 import json
+import logging
 import subprocess
 import sys
 import threading
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -15,15 +15,13 @@ import pandas as pd
 
 from flowdistill.fitting.evaluation import read_results
 from flowdistill.fitting.history import current_model
-from flowdistill.fitting.known_videos import recorded_files
 from flowdistill.fitting.run_state import current_dataset, inputs_version, is_up_to_date, open_run
 from flowdistill.fitting.status import clear_fit_status, read_fit_status
-from flowdistill.labels.paths import VideoIndex, label_folders
-from flowdistill.labels.scan import EXPORT_COLUMN
+from flowdistill.labels.paths import Relocation, VideoIndex, label_folders
+from flowdistill.labels.timed_tables import CODING_COLUMNS, EXPORT_COLUMN
 from flowdistill.runs.layout import RunLayout
 from flowdistill.runs.spec import run_layout
 from flowdistill.runs.trust import check_editable
-from flowdistill.study.changed_videos import check_changes
 from flowdistill.study.codings.base import MISSING_CLASS_WARNING, Codings
 from flowdistill.study.codings.edits import CONFLICT_ACTIONS, STUDY_ACTIONS, Edit, to_csv
 from flowdistill.study.codings.recordings import UNNAMED
@@ -34,9 +32,7 @@ from flowdistill.study.measures.results import StudyResults
 from flowdistill.study.review import blind
 from flowdistill.study.review.recordings_view import Recordings
 from flowdistill.study.review.videos import ReviewVideo
-from flowdistill.study.row_versions import RowVersions
 from flowdistill.study.sheet import Sheet, complete_sheet, set_subject, write_sheet
-from flowdistill.study.thumbnails import ThumbnailStore
 from flowdistill.temporal.regions import (
     ALL_VIDEOS,
     Region,
@@ -60,6 +56,8 @@ from pipeline_lib.utils.storage import as_path
 
 if TYPE_CHECKING:
     from flowdistill.study.review.clips_view import Clips
+
+logger = logging.getLogger(__name__)
 
 
 def check_name(name: str) -> None:
@@ -139,7 +137,6 @@ class Session:
         self._loaded_version = version
         self._regions = self.run / dataset.regions if dataset.regions else None
         self._sheet = self.run / dataset.sheet if dataset.sheet else None
-        RowVersions(self.store.folder).update(dataset)
         self._update_curve(weights)
 
     def _update_curve(self, weights: Path | None) -> None:
@@ -194,7 +191,7 @@ class Session:
                 "classes": codings.classes,
                 "styles": {name: style.model_dump() for name, style in codings.styles.items()},
                 "missing_classes": codings.missing_classes(),
-                "warnings": [*codings.replacement_errors(), *codings.warnings()],
+                "warnings": [*self._video_warnings(), *codings.warnings()],
                 "conflicts": [{"title": one.title, "difference": one.difference} for one in codings.conflicts()],
                 "has_report": (self.run / "report.html").is_file(),
                 "curve": self._curve,
@@ -203,10 +200,17 @@ class Session:
             }
         return self._blinding().state(state) if self.is_blind else state
 
+    def _video_warnings(self) -> list[str]:
+        return self.labels.video_warnings() if isinstance(self.labels, Recordings) else []
+
     def warnings(self) -> list[str]:
         """Describe the stored labels that have no effect."""
         codings = self.codings
-        return [*codings.warnings(), *map(MISSING_CLASS_WARNING.format, codings.missing_classes())]
+        return [
+            *self._video_warnings(),
+            *codings.warnings(),
+            *map(MISSING_CLASS_WARNING.format, codings.missing_classes()),
+        ]
 
     def check_conflicts(self) -> None:
         """Raise ``UserError`` if the user has to make a choice before the labels can be used."""
@@ -297,20 +301,7 @@ class Session:
             apply(self._granted_checks(request for request in requests if request.get("action") == "checked"))
             for name in set(labels.codings.classes).difference(classes):
                 self._check_class_name(name)
-
-        # The step is already saved, so a failure here must not be reported as a failure to save.
-        with suppress(OSError):
-            for handle in {request.get("video", "") for request in requests} & labels.videos.keys():
-                self._remember_images(labels.videos[handle])
         return step.id
-
-    def _remember_images(self, video: ReviewVideo) -> None:
-        """Keep thumbnails of an edited video, unless ``fit`` already has, so that a copy of it can be recognized."""
-        thumbnails = ThumbnailStore(self.store.folder)
-        thumbnails.remember(video.key.content, video.file)
-        if video.trial:
-            for file, path in zip(video.trial.videos, video.trial.observation.files, strict=True):
-                thumbnails.remember(file.content, path)
 
     def resolve(self, keep: str, titles: Sequence[str]) -> int:
         """Resolve conflicts between the page and the label file, and return the step's id.
@@ -346,38 +337,28 @@ class Session:
             raise UserError(f"--train-on: {name} has not coded any recording. The coders of this run are: {names}.")
         self.save([{"action": "train", "name": coder}])
 
-    def replace_sources(self, writers: Mapping[Path, Callable[[], None]]) -> None:
-        """Rewrite the sheet, the regions or both, and reload the run. If anything fails, restore all of the files.
-
-        Args:
-            writers: The function that writes each file.
-        """
-        for path in writers:
-            check_editable(self.run, path)
+    def _rewrite(self, path: Path, write: Callable[[], None]) -> None:
+        """Rewrite the sheet or the regions, and reload the run. If that fails, restore the file."""
+        check_editable(self.run, path)
         with self._lock:
             if self._fit and self._fit.poll() is None:
-                names = " and ".join(path.name for path in writers)
-                raise UserError(f"{names} cannot be changed during training. Wait for the training, or cancel it.")
+                raise UserError(f"{path.name} cannot be changed during training. Wait for the training, or cancel it.")
 
-            originals: dict[Path, bytes | None] = {}
+            original = path.read_bytes() if path.is_file() else None
+            write()
             try:
-                for path, write in writers.items():
-                    original = path.read_bytes() if path.is_file() else None
-                    write()
-                    originals[path] = original
                 self._load()
             except BaseException:
-                for path, original in originals.items():
-                    if original is None:
-                        path.unlink()
-                    else:
-                        write_bytes(path, original)
+                if original is None:
+                    path.unlink()
+                else:
+                    write_bytes(path, original)
                 raise
 
     def _complete_sheet(self) -> Sheet:
         if self._sheet is None:
             raise UserError(f"{self.run.name} has no sheet. Only runs on recordings have one.")
-        return complete_sheet(self._sheet, self.recordings.observations, self._new_folder)
+        return complete_sheet(self._sheet, self.recordings.observations, Relocation.of(self.dataset))
 
     def sheet(self) -> dict[str, Any]:
         """Return the study sheet for editing, with a row for each recording that the file does not list yet."""
@@ -401,7 +382,7 @@ class Session:
         if version != self.sheet()["version"]:
             raise UserError(f"{path.name} has changed since you opened it. Click Discard to load the new version.")
         sheet = Sheet(path, columns, [dict(zip(columns, row, strict=True)) for row in rows])
-        self.replace_sources({path: partial(write_sheet, sheet)})
+        self._rewrite(path, partial(write_sheet, sheet))
 
     def set_subject(self, video: ReviewVideo, subject: str) -> None:
         """Enter the subject of a recording in the study sheet."""
@@ -413,18 +394,16 @@ class Session:
             self.recordings.edited(video).observation,
             subject,
             self.recordings.observations,
-            self._new_folder,
+            Relocation.of(self.dataset),
         )
-        self.replace_sources({sheet.path: partial(write_sheet, sheet)})
-
-    @property
-    def _new_folder(self) -> str:
-        return self.dataset.videos[0] if self.dataset.is_relocated else ""
+        self._rewrite(sheet.path, partial(write_sheet, sheet))
 
     def video_index(self) -> VideoIndex:
         """Index the videos, in order to read the paths of the regions as ``fit`` does."""
         folders = [folder for folder in self.dataset.videos if as_path(folder).is_dir()]
-        return VideoIndex(folders, self.dataset.is_relocated, label_folders(self.dataset))
+        return VideoIndex(
+            folders, self.dataset.is_relocated, label_folders(self.dataset), self.dataset.whereabouts.paths
+        )
 
     def _read_regions(self) -> dict[str, list[Region]]:
         return read_regions(self._regions) if self._regions and self._regions.is_file() else {}
@@ -452,19 +431,17 @@ class Session:
         index = self.video_index()
         regions = {}
         for path, saved in self._read_regions().items():
-            (current_path,) = index.relocate_regions({path: saved})
-            if not names_video(current_path, video.file):
+            current_paths = index.relocate_regions({path: saved})
+            if not any(names_video(current, video.file) for current in current_paths):
                 regions[path] = saved
         drawn = [make_region(name, box, "Region") for name, box in boxes.items()]
         regions[ALL_VIDEOS if for_all else self._portable_path(video.file)] = drawn
-        self.replace_sources({self._regions: partial(write_regions, self._regions, regions)})
+        self._rewrite(self._regions, partial(write_regions, self._regions, regions))
 
     def results(self) -> StudyResults | pd.DataFrame:
         """Return the results of a study of recordings, or a table with one row per clip."""
         self.refresh()
         self.check_conflicts()
-        if isinstance(self.labels, Recordings):
-            check_changes(self.run, recorded_files(self.run, self.labels.codings.recordings()))
         results = self.labels.results()
         if (
             isinstance(results, StudyResults)
@@ -474,13 +451,20 @@ class Session:
             return replace(results, is_outdated=False)
         return results
 
-    def merged_labels(self) -> bytes:
-        """Return the user's labels with the edits applied, as a CSV that ``fit`` reads."""
+    def merged_labels(self, coder: str | None = None) -> bytes:
+        """Return the labels with the edits applied, as a CSV that ``fit`` reads. With a ``coder``, only theirs."""
         self.refresh()
-        self.check_conflicts()
+        for error in self.codings.errors():
+            logger.warning(f"{error} The export has the version from `review`.")
+        if coder and coder not in self.recordings.coders():
+            names = ", ".join(other or UNNAMED for other in self.recordings.coders()) or "none"
+            raise UserError(f"{coder} has not coded any recording. The coders of this run are: {names}.")
+
         rows = [row | {EXPORT_COLUMN: self.run.name} for row in self.labels.rows()]
+        rows = [row for row in rows if coder in (None, row.get("coder"))]
         names = [column for column in ("subject", "coder") if any(row.get(column) for row in rows)]
-        return _table(rows, ["group", "subset", *names, EXPORT_COLUMN])
+        details = CODING_COLUMNS if isinstance(self.labels, Recordings) else ()
+        return _table(rows, ["group", "subset", *names, *details, EXPORT_COLUMN])
 
     def selection(self, num_next: int | None, num_doubtful: int | None) -> bytes:
         """Return a CSV of the ``num_next`` videos to label next, or else of the ``num_doubtful`` labels to check."""

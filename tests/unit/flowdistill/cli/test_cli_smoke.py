@@ -121,9 +121,7 @@ CASES = {
     # These commands are covered by tests/integration/test_fit_loop.py, test_review.py and test_slurm.py.
     "review": Case("--help", prints="--select"),
     "history": Case("--help", prints="--restore"),
-    "merge": Case("--help", prints="--theirs"),
     "resolve": Case("--help", prints="--page"),
-    "relink": Case("--help", prints="--match"),
     "trust": Case(".", prints="needs no approval"),
     "embed-shard": Case("--help", prints="--threads"),
     "infer-shard": Case("--help", prints="--threads"),

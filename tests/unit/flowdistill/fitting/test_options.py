@@ -21,7 +21,6 @@ from flowdistill.runs.layout import RunLayout
 from flowdistill.runs.options import LAST_COMMIT_WITH_EDIT_LOG, FitOptions, LastFit, read_options, write_options
 from flowdistill.runs.spec import FitSpec
 from flowdistill.study.extension import StudyExtension
-from flowdistill.study.relink import apply_relink, plan_relink
 from flowdistill.study.review.session import Session
 from flowdistill.temporal.regions import parse_regions, read_regions, write_regions
 from pipeline_lib.artifacts.atomic import write_bytes
@@ -63,7 +62,7 @@ def test_the_window_is_inferred_from_the_labels_unless_it_was_set_explicitly(cap
 def test_all_options_are_kept_when_the_labels_move() -> None:
     configure("clips", kind="recordings", backbone="none", folds=5)
     Path("clips").rename("videos")
-    with pytest.raises(UserError, match="relink"):
+    with pytest.raises(UserError, match="--videos"):
         configure()
 
     configure("videos", force=True)
@@ -192,12 +191,7 @@ def test_labels_sheet_and_regions_follow_videos_that_were_moved_and_renamed(labe
     names = ["z.mp4", "a.mp4", "rise/rise01x.mp4", "rise/rise00x.mp4"]
     for video, name in zip(sorted(Path("disk").glob("*/*")), names, strict=True):
         video.rename(Path("archive", name))
-    run = Path("run").absolute()
-    assert len(plan_relink(run, "archive").problems) == 2
-    matches = {"rise00x.mp4": "rise01x.mp4", "rise01x.mp4": "rise00x.mp4"}
-    apply_relink(run, plan_relink(run, "archive", matches))
-    assert study(configure()) == before
-    assert read_options(run).videos is None
+    assert study(configure(videos="archive")) == study(configure()) == before
 
 
 def test_a_list_with_absolute_paths_can_be_moved_with_its_clips() -> None:

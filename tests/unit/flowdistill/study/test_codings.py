@@ -308,18 +308,16 @@ def test_no_name_in_a_run_escapes_its_folder(folder: Path, tmp_path: Path) -> No
         opened(folder)
 
 
-def test_a_second_copy_of_a_file_is_ignored_if_it_is_older_and_refused_if_it_has_diverged(folder: Path) -> None:
+def test_a_second_copy_of_a_file_is_refused_only_if_it_differs(folder: Path) -> None:
     after(folder, edit("add", "walk", 30, 31))
     [path] = folder.glob("r-*.json")
-    older = path.read_bytes()
-    after(folder, edit("add", "walk", 40, 41))
-    newer = path.read_bytes()
+    # Existing runs have this key in their files.
+    older = path.read_bytes().replace(b"{", b'{"versions": {"f00d": 1},', 1)
     (folder / "a copy.json").write_bytes(older)
+    after(folder, edit("add", "walk", 40, 41))
     assert len(after(folder).events) == 6
 
-    path.unlink()
-    after(folder, edit("add", "walk", 50, 51))
-    path.write_bytes(newer)
+    path.write_bytes(older)
     with pytest.raises(UserError, match="a copy"):
         opened(folder)
 
