@@ -8,7 +8,7 @@ import json
 import os
 import platform
 import sys
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from importlib import metadata
 from pathlib import Path
 from typing import Any
@@ -24,6 +24,20 @@ def log(message: str) -> None:
 def read_results(path: Path) -> dict[str, Any]:
     """Read the records of a resumable benchmark. They are empty before its first run."""
     return json.loads(path.read_bytes()) if path.is_file() else {}
+
+
+def markdown_table(header: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
+    """Format a table in Markdown."""
+    return "\n".join(f"| {' | '.join(cells)} |" for cells in (header, ["---"] * len(header), *rows))
+
+
+def update_page(name: str, marker: str, text: str) -> None:
+    """Replace the text between the two copies of a comment in a page of the documentation."""
+    page = Path(__file__).resolve().parents[1] / "docs" / name
+    comment = f"<!-- {marker} -->"
+    before, _, after = page.read_text("utf-8").split(comment)
+    page.write_text(f"{before}{comment}\n\n{text}\n\n{comment}{after}", "utf-8")
+    print(text)
 
 
 def _processor() -> str:

@@ -19,8 +19,7 @@ from typing import Any
 import numpy as np
 import pandas as pd
 from accuracy import DATASETS, FLOWDISTILL, MEDIA, listings
-from common import log, machine, read_results
-from distillation import markdown_table, update_page
+from common import log, machine, markdown_table, read_results, update_page
 from scipy.special import ndtri
 
 from flowdistill.workflow.distill_config import FILE_NAME, TARGET

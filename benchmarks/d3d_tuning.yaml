@@ -1,7 +1,7 @@
 # The trials that chose the settings of the preset `small` (docs/results.md). `d3d_datasets.py tune` lists the clips
 # and runs them. They use the first fold of `jhmdb_tuning`, which has no test clip of any of the eight datasets.
 datasets:
-  jhmdb_tuning: {num_shards: 1}
+  jhmdb_tuning: {format: table, probe: headers, infer_groups: false, horizontal_flip: allowed, num_splits: 3, num_shards: 1}
 
 experiments:
   tuning_teacher: &teacher

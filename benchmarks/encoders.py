@@ -21,9 +21,8 @@ import numpy as np
 import pandas as pd
 import torch
 from accuracy import DATASETS, MEDIA, listings, run_fit
-from common import log, machine, read_results
+from common import log, machine, markdown_table, read_results, update_page
 from d3d_datasets import paired_difference, pooled_test_videos
-from distillation import markdown_table, update_page
 from reference_encoders import FEATURES, ReferenceEncoder, mirrored_cells, weights_path
 
 from flowdistill.encoders.base import limited_threads

@@ -122,13 +122,6 @@ datasets:
     format: jhmdb
     probe: headers
     num_splits: 3
-  # The clips that are training clips in all three splits of JHMDB, in three folds. benchmarks/distillation.py lists them.
-  jhmdb_tuning:
-    format: table
-    probe: headers
-    infer_groups: false
-    horizontal_flip: allowed
-    num_splits: 3
   ucf101_24:
     format: ucf101_24
     probe: headers

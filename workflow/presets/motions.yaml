@@ -6,7 +6,7 @@ motions:
   tvl1_compressed: {method: tvl1, compress: 0.05, bound: 20.0}
   # R(2+1)D's temporal stream.
   farneback: {method: farneback, frame_offset: 1, bound: 20.0, jpeg_quality: 95}
-  # For two-phase distillation on frame pairs, as in `demo` and `claim_jhmdb`.
+  # For two-phase distillation on frame pairs, as in `demo`.
   dis_pairs: {method: dis, frame_offset: 2, subtract_median: true, compress: 0.05, bound: 16.0}
   # The motion encoder learns from the gradients of this flow, which are sensitive to JPEG artifacts.
   dis_compressed: {method: dis, subtract_median: true, compress: 0.05, bound: 16.0, jpeg_quality: 100}

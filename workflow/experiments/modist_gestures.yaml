@@ -26,7 +26,7 @@ _egogestar: &egogestar
 _egogestar_pretrain: &egogestar_pretrain
   <<: *egogestar
   stage: pretrain
-  recipe: claim_modist
+  recipe: gestures_modist
   protocols: []
 
 egogestar_modist:
@@ -48,7 +48,7 @@ egogestar_rgb_only:
 
 _egogestar_linear: &egogestar_linear
   <<: *egogestar
-  recipe: claim_linear
+  recipe: gestures_linear
   objective: {name: classification, freeze_backbone: true, normalize_features: true}
 
 egogestar_modist_linear:
