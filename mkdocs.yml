@@ -37,7 +37,10 @@ nav:
       - How-to guides: [configuration.md, download.md, flow.md, own-loop.md, snakemake.md, reruns.md, experiments.md, detection.md]
       - Reference: [manifests.md, models.md, model-options.md, training.md, cluster-reference.md, keys.md, tables.md]
   - Your own videos:
-      - Tutorials: [fit.md, review.md, timelines.md, study.md]
-      - How-to guides: [labels.md, sheet.md, runs.md, sharing.md]
-      - Reference: [review-reference.md, timelines-reference.md, measures.md]
+      - Tutorials: [fit.md, timelines.md]
+      - How-to guides: [labels.md, runs.md, sharing.md]
+      - Reference: [timelines-reference.md]
+  - Labeling and studies:
+      - Tutorials: [review.md, study.md]
+      - Reference: [sheet.md, review-reference.md, measures.md, study-results.md]
   - Inference and API: [serving.md, using.md, cli.md, api.md]
