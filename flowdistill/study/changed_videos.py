@@ -206,6 +206,16 @@ class VideoHistory:
         coded = [path for path, video in absent.items() if video.content in self._coded]
         return Whereabouts(moved=moves, absent=absent, coded=coded, replaced=self._store.settings.copies)
 
+    def _likely_videos(self) -> dict[str, KnownVideo]:
+        """List the files that may be part of a study whose labels cannot be read, without backups elsewhere."""
+        videos = {path: video for path, video in self._known.items() if is_remote(path)}
+        contents = {video.content for video in self._known.values()}
+        folders = {as_path(path).parent for path in [*self._known, *self.moves().values()]}
+        for path, content in self._nearby_files().items():
+            if content not in contents or Path(path).parent in folders:
+                videos[path] = KnownVideo(content=content, is_coded=True)
+        return videos
+
     def changes(self, videos: Mapping[str, KnownVideo] | None) -> list[Change]:
         """List the videos that are missing or have other content.
 
@@ -216,10 +226,7 @@ class VideoHistory:
         if not self._known and not self._coded:
             return []
         if videos is None:
-            videos = {path: video for path, video in self._known.items() if is_remote(path)}
-            videos |= {
-                path: KnownVideo(content=content, is_coded=True) for path, content in self._nearby_files().items()
-            }
+            videos = self._likely_videos()
         paths = {video.content: path for path, video in videos.items()}
         labeled = {*self._coded, *(video.content for video in self._known.values() if video.is_coded)}
         candidates = [path for path, video in videos.items() if video.content not in labeled]
@@ -235,6 +242,9 @@ class VideoHistory:
             new_path = path if path in videos else _propose(path, candidates)
             is_missing = not as_path(path).exists()
             if old.content in self._coded:
+                # A damaged file at this path is not among the videos of the study.
+                if not is_missing and checksums([path]).get(path) != old.content:
+                    new_path = path
                 needs_decision = is_missing or bool(new_path)
             elif new_path:
                 new = videos[new_path]
@@ -312,7 +322,9 @@ class VideoHistory:
                     self._moved.pop(change.path, None)
             for change in accepted:
                 self._accept(change, records[change.path, change.old.content], decisions.has_regions)
-                messages.append(f"Accepted this replacement:\n{change.describe()}")
+                messages.append(
+                    f"The labels of the earlier {_shown(change.path)} now apply to {_shown(change.new_path)}."
+                )
             step.notes += [{"action": "replace", "change": message} for message in messages]
 
         files = {stored_path(path, self._run): video for path, video in self._known.items()}

@@ -133,6 +133,7 @@ class Coding:
         dismissed: The suggestions that the coder rejected, and the bouts that the coder deleted.
         reviewed: The time that was marked as done on the review page.
         classes: The classes that the coder was looking for, if an exported file states them.
+        is_imported: Whether the labels come from an export that was added to a run, whose own coders come first.
     """
 
     events: list[Event] = field(default_factory=list)
@@ -145,6 +146,7 @@ class Coding:
     dismissed: list[Event] = field(default_factory=list)
     reviewed: list[Span] = field(default_factory=list)
     classes: tuple[str, ...] = ()
+    is_imported: bool = False
 
     @property
     def markers(self) -> dict[str, dict[str, list[Span]]]:

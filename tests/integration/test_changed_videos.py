@@ -123,6 +123,7 @@ def test_regions_have_to_be_given_again_for_another_size(source: str) -> None:
     for seed, name in enumerate(BOUTS):
         write_recording(f"videos/{name}.mp4", seed, width=96)
     start(source, regions=["right=48,0,48,64"])
+    shutil.copytree("videos", "backup")
     for seed, name in enumerate(BOUTS):
         write_recording(f"videos/{name}.mp4", seed)
     assert coded_bouts("run") == BOUTS
@@ -173,3 +174,14 @@ def test_a_video_that_was_coded_before_any_fit_saw_it_is_protected_too() -> None
         refit()
     refit(accept=["c.mp4"])
     assert coded_bouts("run")["c"] == BOUTS["a"]
+
+
+def test_a_damaged_file_cannot_take_over_a_coding() -> None:
+    start("page without a sheet")
+    Path("videos/a.mp4").write_text("An interrupted conversion")
+    for accept in ([], ["all"]):
+        with pytest.raises(UserError, match=r"a\.mp4"):
+            refit(accept=accept)
+    write_recording("videos/a.mp4", 0)
+    refit()
+    assert coded_bouts("run") == BOUTS

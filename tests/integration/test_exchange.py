@@ -59,6 +59,15 @@ def test_an_export_adds_a_blind_coder_with_the_coded_time_and_leaves_the_sheet_a
     assert Path("sheet.csv").read_text() == sheet
 
 
+def test_adding_a_second_coder_does_not_change_whose_labels_are_used() -> None:
+    refit("videos", kind="recordings")
+    code(second_laptop(), "a.mp4", LATER)
+    code(Session(Path("run"), "Ann"), "a.mp4", WALK)
+    export()
+    refit(more_labels=["ben.csv"])
+    assert coded_bouts("run")["a"] == WALK
+
+
 def test_a_class_is_absent_only_for_the_coders_who_were_looking_for_it() -> None:
     refit(write_labels(Path("events.csv"), {"videos/a.mp4": WALK, "videos/b.mp4": None}))
     ben = second_laptop()

@@ -293,9 +293,10 @@ class RecordingCodings(Codings):
             return state
 
         listed = self.listed[target]
-        coders = {name.casefold(): name for name in listed.codings}
+        coders = {name.casefold(): name for name, coding in listed.codings.items() if not coding.is_imported}
         for record in sorted(records, key=lambda record: (record.created, record.coder)):
             coders.setdefault(record.key.coder, record.coder)
+        coders |= {name.casefold(): name for name in listed.codings}
 
         marks_by_coder = {key: self._marks(target, coder) for key, coder in coders.items()}
         codings = {}

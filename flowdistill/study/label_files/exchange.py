@@ -141,9 +141,14 @@ def _combine_codings(versions: Mapping[str, Coding], title: str, seconds: float,
 
 
 def combine_files(
-    versions: Mapping[str, tuple[Recording, list[Row]]], classes: Collection[str]
+    versions: Mapping[str, tuple[Recording, list[Row]]], classes: Collection[str], added: Collection[str]
 ) -> tuple[Recording, list[Row]]:
     """Combine what each label file says about one observation, and return it with all of its rows.
+
+    Args:
+        versions: The observation and its rows according to each file.
+        classes: The classes of all files.
+        added: The files that follow the first source of the run.
 
     Raises:
         UserError: If two files disagree about a coder's labels, the group or the subset.
@@ -164,7 +169,9 @@ def combine_files(
     for coder in dict.fromkeys(coder for recording in recordings.values() for coder in recording.codings):
         codings = {source: one.codings[coder] for source, one in recordings.items() if coder in one.codings}
         title = f"{combined.title} by {coder}" if coder else combined.title
-        combined.codings[coder] = _combine_codings(codings, title, combined.seconds, sorted(classes))
+        coding = _combine_codings(codings, title, combined.seconds, sorted(classes))
+        is_imported = all(source in added and codings[source].classes for source in codings)
+        combined.codings[coder] = replace(coding, is_imported=is_imported)
 
     rows = [row for _, source_rows in versions.values() for row in source_rows]
     return combined, rows

@@ -654,7 +654,7 @@ def read_label_files(dataset: FitDataset, notes: LabelNotes | None = None) -> li
     problems: list[str] = []
     regions, entries = _read_study(dataset, index, notes)
     matched = _match_videos(dataset, sources, entries, index, notes, problems)
-    rows_by_file = defaultdict(list)
+    rows_by_file: dict[str, list[Row]] = defaultdict(list)
     for file, file_rows in chain.from_iterable(by_file.items() for by_file in matched.values()):
         rows_by_file[file] += file_rows
     in_sheet = dict.fromkeys(file for entry in entries for file in entry.observation.files)
@@ -682,7 +682,8 @@ def read_label_files(dataset: FitDataset, notes: LabelNotes | None = None) -> li
                 trials[source] = _label_trials(group, total, group_rows, ethogram, notes)
             videos = tuple(video_files[file] for file in group_files)
             for versions in zip(*trials.values(), strict=True):
-                recording, trial_rows = combine_files(dict(zip(trials, versions, strict=True)), ethogram)
+                by_source = dict(zip(trials, versions, strict=True))
+                recording, trial_rows = combine_files(by_source, ethogram, dataset.more_labels)
                 labeled.append((replace(recording, videos=videos), trial_rows))
         except UserError as error:
             problems.append(str(error))

@@ -457,8 +457,8 @@ class Session:
         for error in self.codings.errors():
             logger.warning(f"{error} The export has the version from `review`.")
         if coder and coder not in self.recordings.coders():
-            names = ", ".join(other or UNNAMED for other in self.recordings.coders()) or "none"
-            raise UserError(f"{coder} has not coded any recording. The coders of this run are: {names}.")
+            known = ", ".join(other or UNNAMED for other in self.recordings.coders()) or "none"
+            raise UserError(f"{coder} has not coded any recording. The coders of this run are: {known}.")
 
         rows = [row | {EXPORT_COLUMN: self.run.name} for row in self.labels.rows()]
         rows = [row for row in rows if coder in (None, row.get("coder"))]
