@@ -24,7 +24,7 @@ from pipeline_lib.artifacts.atomic import write_json  # noqa: E402
 from pipeline_lib.config.objectives import FlowRegression  # noqa: E402
 from pipeline_lib.evaluation.evaluate import evaluate  # noqa: E402
 from pipeline_lib.orchestration.plan import Plan, load_plan  # noqa: E402
-from pipeline_lib.orchestration.replicate import Replicate  # noqa: E402
+from pipeline_lib.planning.replicate import Replicate  # noqa: E402
 from pipeline_lib.report.results import SplitReplicates  # noqa: E402
 from pipeline_lib.report.tasks.flow import PRESENTATION  # noqa: E402
 from pipeline_lib.tasks.files import read_metrics  # noqa: E402

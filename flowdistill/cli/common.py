@@ -24,7 +24,7 @@ from pipeline_lib.utils.suggestions import remember_config, remember_output
 if TYPE_CHECKING:
     from flowdistill.inference.predictor import Predictor
     from pipeline_lib.orchestration.plan import Plan
-    from pipeline_lib.orchestration.replicate import Replicate
+    from pipeline_lib.planning.replicate import Replicate
 
 logger = logging.getLogger(__name__)
 

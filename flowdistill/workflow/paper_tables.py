@@ -3,7 +3,7 @@
 from pipeline_lib.config.data import missing_data
 from pipeline_lib.config.paper_tables import METRICS, PaperTable
 from pipeline_lib.orchestration.plan import Plan
-from pipeline_lib.orchestration.replicate import with_sources
+from pipeline_lib.planning.replicate import with_sources
 from pipeline_lib.utils.errors import UserError
 
 

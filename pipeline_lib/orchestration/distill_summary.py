@@ -7,8 +7,8 @@ from pipeline_lib.config.distillations import PREFIX
 from pipeline_lib.config.experiments import IMPORTED
 from pipeline_lib.manifest.summarize import SPLIT, read_findings
 from pipeline_lib.orchestration.estimate import remaining_cost
-from pipeline_lib.orchestration.replicate import Replicate
 from pipeline_lib.orchestration.reruns import Reruns
+from pipeline_lib.planning.replicate import Replicate
 from pipeline_lib.utils.errors import UserError
 
 

@@ -26,9 +26,9 @@ from pipeline_lib.datasets.annotation_files import annotation_paths, read_listin
 from pipeline_lib.datasets.matching import apply_filter
 from pipeline_lib.datasets.schema import all_keyframes
 from pipeline_lib.orchestration.plan import Plan
-from pipeline_lib.orchestration.replicate import Replicate
 from pipeline_lib.orchestration.reruns import Reruns
 from pipeline_lib.orchestration.runtime.profiles import find_profile_file, gpus_by_rule, open_profile
+from pipeline_lib.planning.replicate import Replicate
 from pipeline_lib.synthetic.videos import KEYFRAME_GAP
 from pipeline_lib.utils.cpu import cores as cores_here
 from pipeline_lib.utils.errors import UserError

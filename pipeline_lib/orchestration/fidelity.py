@@ -9,7 +9,7 @@ from typing import Any
 from pipeline_lib.config.base import flatten
 from pipeline_lib.config.experiments import IMAGENET, RANDOM, Experiment
 from pipeline_lib.config.root import Config
-from pipeline_lib.orchestration.replicate import Replicate, with_sources
+from pipeline_lib.planning.replicate import Replicate, with_sources
 
 MAX_LISTED_KEYS = 6
 """Maximum number of differing keys listed per experiment. The rest are only counted."""

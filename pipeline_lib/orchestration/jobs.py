@@ -17,9 +17,10 @@ from pipeline_lib.artifacts.ledger import CONTENT, EVERYTHING, Input, Job
 from pipeline_lib.config.experiments import IMPORTED
 from pipeline_lib.config.registry import PLUGINS, plugin_sources
 from pipeline_lib.orchestration.plan import Plan
-from pipeline_lib.orchestration.replicate import Replicate
 from pipeline_lib.orchestration.rule_files import StageRule, read_stage_rules
-from pipeline_lib.stages import JobPlan, load_stage, stage_names
+from pipeline_lib.planning.interface import JobContext, JobPlan
+from pipeline_lib.planning.replicate import Replicate
+from pipeline_lib.stages import load_stage, stage_names
 from pipeline_lib.utils.errors import UserError, nearest
 
 THREADS = "{threads}"
@@ -87,12 +88,7 @@ def _word(value: Any) -> str:
 
 
 class Jobs:
-    """Build the job that produces an artifact, given the artifact's path below the output root.
-
-    Attributes:
-        scan_timeout: The seconds after which listing a dataset's videos is given up, and they count as unchanged.
-        unscanned: The datasets for which this has happened.
-    """
+    """Build the job that produces an artifact, given the artifact's path below the output root."""
 
     def __init__(self, plan: Plan) -> None:
         self.scan_timeout = math.inf
@@ -136,7 +132,8 @@ class Jobs:
                 continue
             self._check_wildcards(wildcards)
             stage = load_stage(rule.stage)
-            job_plan = stage.plan_job(self, wildcards) if hasattr(stage, "plan_job") else JobPlan()
+            context: JobContext = self
+            job_plan = stage.plan_job(context, wildcards) if hasattr(stage, "plan_job") else JobPlan()
             if job_plan is not None:
                 return self._combine(name, rule, wildcards, job_plan)
         raise UnknownArtifactError(f"No stage writes {self.layout.root / name}.")

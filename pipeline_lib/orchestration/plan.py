@@ -38,7 +38,7 @@ from pipeline_lib.orchestration.checks.config_references import ancestors, check
 from pipeline_lib.orchestration.checks.pretrained import check_starts
 from pipeline_lib.orchestration.fidelity import as_published, differences
 from pipeline_lib.orchestration.load_config import CONFIGURATION_FILE, find_project, load
-from pipeline_lib.orchestration.replicate import Replicate, with_sources
+from pipeline_lib.planning.replicate import Replicate, with_sources
 from pipeline_lib.utils.errors import UserError, nearest
 from pipeline_lib.utils.platforms import relative_path
 from pipeline_lib.utils.storage import as_path

@@ -2,7 +2,7 @@
 
 from collections.abc import Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from pydantic import Json
 
@@ -11,13 +11,11 @@ from pipeline_lib.config import stage_modules
 from pipeline_lib.config.base import non_default
 from pipeline_lib.config.experiments import Ensemble
 from pipeline_lib.config.job_specs import EnsembleSpec
-from pipeline_lib.stages import JobPlan, evaluate
-
-if TYPE_CHECKING:
-    from pipeline_lib.orchestration.jobs import Jobs
+from pipeline_lib.planning.interface import JobContext, JobPlan
+from pipeline_lib.stages import evaluate
 
 
-def plan_job(jobs: "Jobs", wildcards: Mapping[str, str]) -> JobPlan | None:
+def plan_job(jobs: JobContext, wildcards: Mapping[str, str]) -> JobPlan | None:
     """Plan an evaluation, if the experiment is an ensemble."""
     replicate = jobs.replicate(wildcards)
     if not isinstance(replicate.entry, Ensemble):

@@ -14,11 +14,10 @@ from pipeline_lib.config.experiments import Ensemble
 from pipeline_lib.config.job_specs import EvaluationSpec
 from pipeline_lib.config.registry import eval_modalities
 from pipeline_lib.config.root import Tracker
-from pipeline_lib.stages import JobPlan
+from pipeline_lib.planning.interface import JobContext, JobPlan
 
 if TYPE_CHECKING:
-    from pipeline_lib.orchestration.jobs import Jobs
-    from pipeline_lib.orchestration.replicate import Replicate
+    from pipeline_lib.planning.replicate import Replicate
 
 
 def plan_inference(replicate: "Replicate", spec: EvaluationSpec, modules: list[str]) -> JobPlan:
@@ -35,14 +34,14 @@ def plan_inference(replicate: "Replicate", spec: EvaluationSpec, modules: list[s
     return JobPlan(parameters, {"spec": spec}, lookups, modules=modules)
 
 
-def plan_job(jobs: "Jobs", wildcards: Mapping[str, str]) -> JobPlan | None:
+def plan_job(jobs: JobContext, wildcards: Mapping[str, str]) -> JobPlan | None:
     """Plan an evaluation, unless the experiment is an ensemble."""
     replicate = jobs.replicate(wildcards)
     if isinstance(replicate.entry, Ensemble):
         return None
     modules = stage_modules.evaluation_modules(replicate.trained.model.name, replicate.task)
     job_plan = plan_inference(replicate, replicate.evaluation(wildcards["protocol"]), modules)
-    return replace(job_plan, options={**job_plan.options, "tracker": jobs.plan.configuration.tracker})
+    return replace(job_plan, options={**job_plan.options, "tracker": jobs.config.tracker})
 
 
 def run(

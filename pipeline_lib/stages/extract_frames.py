@@ -2,19 +2,15 @@
 
 from collections.abc import Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from pydantic import Json, PositiveInt
 
 from pipeline_lib.config.base import non_default
 from pipeline_lib.config.job_specs import FramesSpec
-from pipeline_lib.stages import JobPlan
-
-if TYPE_CHECKING:
-    from pipeline_lib.orchestration.jobs import Jobs
+from pipeline_lib.planning.interface import JobContext, JobPlan
 
 
-def plan_job(jobs: "Jobs", wildcards: Mapping[str, str]) -> JobPlan:
+def plan_job(jobs: JobContext, wildcards: Mapping[str, str]) -> JobPlan:
     """Plan a shard of frames, which depends only on the videos that the manifest assigns to it."""
     dataset = wildcards["dataset"]
     spec = jobs.plan.frames(dataset, wildcards["frame_format"])

@@ -3,7 +3,6 @@
 import importlib
 from collections.abc import Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from pydantic import Json, PositiveInt
 
@@ -12,10 +11,7 @@ from pipeline_lib.config.base import non_default
 from pipeline_lib.config.job_specs import MotionSpec
 from pipeline_lib.config.motions import METHODS
 from pipeline_lib.config.root import Config
-from pipeline_lib.stages import JobPlan
-
-if TYPE_CHECKING:
-    from pipeline_lib.orchestration.jobs import Jobs
+from pipeline_lib.planning.interface import JobContext, JobPlan
 
 
 def rule_of(config: Config, name: str) -> str:
@@ -27,7 +23,7 @@ def rule_of(config: Config, name: str) -> str:
     return "extract_motion" if name == first else "extract_motion_later"
 
 
-def plan_job(jobs: "Jobs", wildcards: Mapping[str, str]) -> JobPlan:
+def plan_job(jobs: JobContext, wildcards: Mapping[str, str]) -> JobPlan:
     """Plan a shard of motion. Most methods read only the frames, and not the list of videos."""
     dataset = wildcards["dataset"]
     name = wildcards["motion"]

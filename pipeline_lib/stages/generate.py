@@ -2,19 +2,15 @@
 
 from collections.abc import Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from pydantic import Json, PositiveInt
 
 from pipeline_lib.config.base import non_default
 from pipeline_lib.config.job_specs import ManifestSpec
-from pipeline_lib.stages import JobPlan
-
-if TYPE_CHECKING:
-    from pipeline_lib.orchestration.jobs import Jobs
+from pipeline_lib.planning.interface import JobContext, JobPlan
 
 
-def plan_job(jobs: "Jobs", wildcards: Mapping[str, str]) -> JobPlan | None:
+def plan_job(jobs: JobContext, wildcards: Mapping[str, str]) -> JobPlan | None:
     """Plan the rendering of a dataset, if it is synthetic."""
     if wildcards["dataset"] not in jobs.plan.synthetic_names:
         return None

@@ -2,7 +2,6 @@
 
 from collections.abc import Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from pydantic import Json, PositiveInt
 
@@ -11,13 +10,10 @@ from pipeline_lib.config import stage_modules
 from pipeline_lib.config.base import non_default
 from pipeline_lib.config.data import check_data
 from pipeline_lib.config.job_specs import ManifestSpec
-from pipeline_lib.stages import JobPlan
-
-if TYPE_CHECKING:
-    from pipeline_lib.orchestration.jobs import Jobs
+from pipeline_lib.planning.interface import JobContext, JobPlan
 
 
-def plan_job(jobs: "Jobs", wildcards: Mapping[str, str]) -> JobPlan:
+def plan_job(jobs: JobContext, wildcards: Mapping[str, str]) -> JobPlan:
     """Plan a manifest. Videos that no job makes enter its key through a listing of their folders."""
     from pipeline_lib.datasets.matching import videos_fingerprint
 

@@ -2,7 +2,6 @@
 
 from collections.abc import Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from pydantic import Json
 
@@ -12,10 +11,7 @@ from pipeline_lib.config.job_specs import ProposalsSpec
 from pipeline_lib.config.models import local_files
 from pipeline_lib.config.proposals import BoxFile, HubDetector, TorchvisionDetector
 from pipeline_lib.config.root import Config
-from pipeline_lib.stages import JobPlan
-
-if TYPE_CHECKING:
-    from pipeline_lib.orchestration.jobs import Jobs
+from pipeline_lib.planning.interface import JobContext, JobPlan
 
 
 def rule_of(config: Config, name: str) -> str:
@@ -23,7 +19,7 @@ def rule_of(config: Config, name: str) -> str:
     return "propose" if config.proposals[name].source == "torchvision" else "propose_without_detector"
 
 
-def plan_job(jobs: "Jobs", wildcards: Mapping[str, str]) -> JobPlan:
+def plan_job(jobs: JobContext, wildcards: Mapping[str, str]) -> JobPlan:
     """Plan a shard of proposals. A file of boxes or weights counts by its content, and not by its path."""
     name = wildcards["proposals"]
     proposals = jobs.config.proposals[name]

@@ -2,7 +2,6 @@
 
 from collections.abc import Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from pydantic import Json
 
@@ -12,13 +11,10 @@ from pipeline_lib.artifacts.ledger import EVERYTHING
 from pipeline_lib.config import stage_modules
 from pipeline_lib.config.base import non_default
 from pipeline_lib.config.job_specs import ReportSpec
-from pipeline_lib.stages import JobPlan
-
-if TYPE_CHECKING:
-    from pipeline_lib.orchestration.jobs import Jobs
+from pipeline_lib.planning.interface import JobContext, JobPlan
 
 
-def plan_job(jobs: "Jobs", wildcards: Mapping[str, str]) -> JobPlan:
+def plan_job(jobs: JobContext, wildcards: Mapping[str, str]) -> JobPlan:
     """Plan a report. It shows the provenance of its inputs, so it depends on more than their content."""
     target = wildcards["target"]
     spec = jobs.plan.report(target)

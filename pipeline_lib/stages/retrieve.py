@@ -2,21 +2,17 @@
 
 from collections.abc import Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from pydantic import Json
 
 from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.config import stage_modules
 from pipeline_lib.config.job_specs import EvaluationSpec
-from pipeline_lib.stages import JobPlan
+from pipeline_lib.planning.interface import JobContext, JobPlan
 from pipeline_lib.stages.evaluate import plan_inference
 
-if TYPE_CHECKING:
-    from pipeline_lib.orchestration.jobs import Jobs
 
-
-def plan_job(jobs: "Jobs", wildcards: Mapping[str, str]) -> JobPlan:
+def plan_job(jobs: JobContext, wildcards: Mapping[str, str]) -> JobPlan:
     """Plan the retrieval of one replicate."""
     replicate = jobs.replicate(wildcards)
     modules = stage_modules.features_modules(replicate.trained.model.name, replicate.task)

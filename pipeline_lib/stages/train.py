@@ -3,7 +3,7 @@
 import os
 from collections.abc import Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Literal
+from typing import Any, Literal
 
 from pydantic import Json, PositiveInt
 
@@ -14,13 +14,10 @@ from pipeline_lib.config.job_specs import TrainingSpec
 from pipeline_lib.config.models import backbone_files
 from pipeline_lib.config.motions import METHODS
 from pipeline_lib.config.root import Tracker
-from pipeline_lib.stages import JobPlan
-
-if TYPE_CHECKING:
-    from pipeline_lib.orchestration.jobs import Jobs
+from pipeline_lib.planning.interface import JobContext, JobPlan
 
 
-def plan_job(jobs: "Jobs", wildcards: Mapping[str, str]) -> JobPlan:
+def plan_job(jobs: JobContext, wildcards: Mapping[str, str]) -> JobPlan:
     """Plan a training, which depends only on the videos that it reads, and on how their shards are computed."""
     replicate = jobs.replicate(wildcards)
     spec = replicate.training
@@ -39,7 +36,7 @@ def plan_job(jobs: "Jobs", wildcards: Mapping[str, str]) -> JobPlan:
         "spec": spec,
         "activation_checkpointing": spec.hardware.activation_checkpointing,
         "runtime_options": spec.recipe.runtime_options,
-        "tracker": jobs.plan.configuration.tracker,
+        "tracker": jobs.config.tracker,
     }
     parts = {name: [LINEAGE] for name in ("frames", "motion", "strength", "proposals")}
     parts["manifest"] = [f"{subset} videos of split {spec.split}" for subset in subsets]

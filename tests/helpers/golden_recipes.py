@@ -6,7 +6,7 @@ from typing import Any
 from pipeline_lib.config.experiments import Ensemble, Experiment
 from pipeline_lib.config.registry import TASKS
 from pipeline_lib.orchestration.plan import Plan
-from pipeline_lib.orchestration.replicate import Replicate, with_sources
+from pipeline_lib.planning.replicate import Replicate, with_sources
 from pipeline_lib.training.optimizers import learning_rate
 
 PAPERS = {"D3D": "d3d", "S3D-G": "s3dg", "R(2+1)D": "r2plus1d", "MoDist": "modist"}

@@ -10,7 +10,7 @@ from pipeline_lib.config.experiments import Experiment
 from pipeline_lib.config.model_options import InceptionOptions, PredictedFlowOptions, ResNetOptions, SlowOptions
 from pipeline_lib.config.model_registry import NETWORKS
 from pipeline_lib.orchestration.plan import Plan
-from pipeline_lib.orchestration.replicate import with_sources
+from pipeline_lib.planning.replicate import with_sources
 
 SIDE = 40
 _NARROW: dict[type, dict[str, Any]] = {

@@ -29,10 +29,10 @@ from pipeline_lib.models.pretrained.sources import SOURCES
 from pipeline_lib.orchestration.checks.config_references import check_experiments
 from pipeline_lib.orchestration.checks.pretrained import check_starts, fetch_named_weights, unfetchable_weights
 from pipeline_lib.orchestration.estimate import remaining_cost
-from pipeline_lib.orchestration.replicate import Replicate
 from pipeline_lib.orchestration.reruns import Reruns
 from pipeline_lib.orchestration.runtime.invocations import active_invocations, check_conflicts, workflow_record
 from pipeline_lib.orchestration.runtime.profiles import gpus_by_rule
+from pipeline_lib.planning.replicate import Replicate
 from pipeline_lib.utils.caches import local_disk_folder, python_environment
 from pipeline_lib.utils.errors import UserError, first_few
 from pipeline_lib.utils.gpu import gpu_status, usable_gpus

@@ -16,7 +16,7 @@ from pipeline_lib.config.proposals import HubDetector, TorchvisionDetector
 from pipeline_lib.config.root import Config
 from pipeline_lib.models.pretrained.hub import unfetchable
 from pipeline_lib.models.pretrained.sources import SOURCES
-from pipeline_lib.orchestration.replicate import ImportedStart, Replicate
+from pipeline_lib.planning.replicate import ImportedStart, Replicate
 from pipeline_lib.utils.errors import UserError, first_few
 
 

@@ -13,7 +13,7 @@ from flowdistill.cli.common import plan_experiment
 from pipeline_lib.config.objectives import Classification
 from pipeline_lib.orchestration.load_config import split_settings
 from pipeline_lib.orchestration.plan import load_plan
-from pipeline_lib.orchestration.replicate import Replicate
+from pipeline_lib.planning.replicate import Replicate
 from pipeline_lib.utils.errors import UserError
 
 

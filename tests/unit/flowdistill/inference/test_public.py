@@ -15,7 +15,7 @@ from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.models.pretrained import hub as availability
 from pipeline_lib.models.pretrained.sources import SOURCES
 from pipeline_lib.orchestration.plan import load_plan
-from pipeline_lib.orchestration.replicate import Replicate
+from pipeline_lib.planning.replicate import Replicate
 from pipeline_lib.utils.errors import UserError
 
 NAME = "torchvision/r2plus1d_18"

@@ -13,7 +13,7 @@ from pipeline_lib.models.base import ClipInput, PooledHead, StagedNetwork
 from pipeline_lib.models.build import build_network
 from pipeline_lib.objectives.flow_regression import build, flow_loss
 from pipeline_lib.orchestration.plan import load_plan
-from pipeline_lib.orchestration.replicate import Replicate
+from pipeline_lib.planning.replicate import Replicate
 from pipeline_lib.tasks.flow_probe.head import FlowDecoder
 from pipeline_lib.training.optimizers import build_optimizer, learning_rate, scaled
 from pipeline_lib.utils.errors import UserError
