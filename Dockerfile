@@ -12,7 +12,7 @@ RUN apt-get update \
     && rm -rf /var/lib/apt/lists/*
 
 # The package is empty at first, so that an edit to its code does not fetch gigabytes of wheels again.
-COPY constraints.txt pyproject.toml README.md LICENSE Snakefile config.yaml /opt/pipeline/
+COPY constraints.txt pyproject.toml README.md LICENSE Snakefile bootstrap.smk config.yaml /opt/pipeline/
 COPY pipeline_lib/__init__.py /opt/pipeline/pipeline_lib/__init__.py
 RUN python -m pip install --no-cache-dir --constraint /opt/pipeline/constraints.txt --editable '/opt/pipeline[download]'
 

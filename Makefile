@@ -86,7 +86,7 @@ docs: $(STAMP) ## build the documentation site into site/; `.venv/bin/mkdocs ser
 format: $(STAMP) ## format Python, Snakemake and JavaScript files
 	$(BIN)/ruff format .
 	$(BIN)/ruff check --fix .
-	$(BIN)/snakefmt Snakefile rules
+	$(BIN)/snakefmt Snakefile bootstrap.smk rules
 	$(DENO) fmt --quiet
 
 .PHONY: lock
@@ -104,7 +104,7 @@ lint: $(STAMP) ## check the format, lint and types of Python and JavaScript, the
 	$(BIN)/ruff check --quiet .
 	$(BIN)/lint-imports --no-cache --no-logo
 	$(BIN)/mypy
-	$(BIN)/snakefmt --check Snakefile rules
+	$(BIN)/snakefmt --check Snakefile bootstrap.smk rules
 	$(DENO) fmt --check
 	$(DENO) lint --quiet
 	$(DENO) check --quiet flowdistill/study/review/static/app.js

@@ -20,7 +20,17 @@ from common import emit, log
 from manifest import write_lists
 
 REPOSITORY = Path(__file__).resolve().parent.parent
-SOURCES = ("Snakefile", "config.yaml", "rules", "workflow", "profiles", "envs", "pipeline_lib", "flowdistill")
+SOURCES = (
+    "Snakefile",
+    "bootstrap.smk",
+    "config.yaml",
+    "rules",
+    "workflow",
+    "profiles",
+    "envs",
+    "pipeline_lib",
+    "flowdistill",
+)
 SUMMARY = "output/manifests/kinetics400/summary.json"
 
 

@@ -26,10 +26,11 @@ rule import_weights:
         "PYTHONSAFEPATH=1 exec python -m pipeline_lib {params.arguments:q} &> {log:q}"
 
 
-rule distill:
-    """Train a student to match its teacher, or resume from the checkpoints/ beside its weights.
+rule train_teacher:
+    """Train the teacher, usually on optical flow, or resume from the checkpoints/ beside its weights.
 
-    An experiment reads only the inputs that it needs. `shard_owner` is the dataset, or the one that it is a subset of.
+    The rules below inherit these inputs, of which an experiment reads only those that it needs. `shard_owner` is the
+    dataset, or the one that it is a subset of.
     """
     input:
         reads(
@@ -51,7 +52,7 @@ rule distill:
     log:
         log_file("train/{experiment}/{split}-{seed}"),
     wildcard_constraints:
-        experiment=one_of(PLAN.names_of_stage("distill")),
+        experiment=one_of(PLAN.names_of_stage("train_teacher")),
     # Students and their teachers take longest, so they go first. Fine-tuning and baselines fill the gaps.
     priority: 10
     conda:
@@ -67,23 +68,27 @@ rule distill:
         "PYTHONSAFEPATH=1 exec {resources.launcher} -m pipeline_lib {params.arguments:q} &> {log:q}"
 
 
-use rule distill as train_baseline with:
+# Train the RGB baseline on the labels alone.
+use rule train_teacher as train_baseline with:
     wildcard_constraints:
         experiment=one_of(PLAN.names_of_stage("train_baseline")),
     priority: 8
 
 
-use rule distill as pretrain with:
+# Train the RGB student on the labels and on the outputs of its `teacher`.
+use rule train_teacher as distill with:
+    wildcard_constraints:
+        experiment=one_of(PLAN.names_of_stage("distill")),
+
+
+# Alternatively, learn from motion without any labels, as MoDist does.
+use rule train_teacher as pretrain with:
     wildcard_constraints:
         experiment=one_of(PLAN.names_of_stage("pretrain")),
 
 
-use rule distill as train_teacher with:
-    wildcard_constraints:
-        experiment=one_of(PLAN.names_of_stage("train_teacher")),
-
-
-use rule distill as finetune with:
+# Continue from the weights in `init_from`, usually on another dataset.
+use rule train_teacher as finetune with:
     wildcard_constraints:
         experiment=one_of(PLAN.names_of_stage("finetune")),
     priority: 5

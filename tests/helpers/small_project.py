@@ -24,6 +24,7 @@ from pipeline_lib.utils.caches import PACKAGE_NAMES
 
 SOURCES = (
     "Snakefile",
+    "bootstrap.smk",
     "config.yaml",
     "rules",
     "workflow",

@@ -69,7 +69,7 @@ class Invocation:
     nothing to do. Whatever should be printed last is therefore printed when the process exits.
 
     Args:
-        snakefile: The path of the Snakefile.
+        snakefile: The path of bootstrap.smk, which is next to the Snakefile.
         changes: Snakemake's ``config``, which holds the values of ``--configfile`` and ``--config``.
         set_shell_prefix: Snakemake's ``shell.prefix``.
 

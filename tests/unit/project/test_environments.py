@@ -285,7 +285,7 @@ def test_both_container_definitions_agree() -> None:
 
 def test_the_dockerfile_copies_the_whole_project_and_runs_it_as_an_ordinary_user() -> None:
     _, files, _ = docker()
-    assert {"Snakefile", "config.yaml", "rules", "workflow", "profiles", "pipeline_lib"} <= set(files)
+    assert {"Snakefile", "bootstrap.smk", "config.yaml", "rules", "workflow", "profiles", "pipeline_lib"} <= set(files)
     # Anything not on this list, especially the output folder, is excluded from the build context.
     listed = (REPOSITORY / ".dockerignore").read_text(encoding="utf-8").splitlines()
     assert "*" in listed and {line[1:] for line in listed if line.startswith("!")} == {

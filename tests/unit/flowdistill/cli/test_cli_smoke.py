@@ -186,7 +186,7 @@ class Project:
     def __init__(self, folder: Path, repository: Path, url: str) -> None:
         self.folder = folder
         self.results: dict[str, subprocess.CompletedProcess[str]] = {}
-        for name in ("config.yaml", "workflow", "Snakefile", "rules", "envs", "profiles"):
+        for name in ("config.yaml", "workflow", "Snakefile", "bootstrap.smk", "rules", "envs", "profiles"):
             (folder / name).symlink_to(repository / name)
         download = {"kind": "files", "urls": "urls.txt", "destination": "downloaded", "min_free_gigabytes": 0.0}
         (folder / "smoke.yaml").write_text(OVERLAY)

@@ -96,7 +96,7 @@ def test_an_error_after_the_start_is_the_last_thing_printed(repository: Path, tm
 def test_any_folder_name_works_or_gives_a_clear_error(repository: Path, tmp_path: Path, name: str) -> None:
     for part in ("rules", "profiles", "workflow", "envs", "pipeline_lib"):
         shutil.copytree(repository / part, tmp_path / name / part)
-    for part in ("Snakefile", "config.yaml"):
+    for part in ("Snakefile", "bootstrap.smk", "config.yaml"):
         shutil.copy(repository / part, tmp_path / name)
     config = {"output": f"{name}-out", "datasets": {"synthetic": {"synthetic": {"num_train": 8, "num_validation": 8}}}}
     (tmp_path / "a.json").write_text(json.dumps(config))
@@ -117,7 +117,12 @@ def test_any_folder_name_works_or_gives_a_clear_error(repository: Path, tmp_path
     ids=["workflow attribute", "file times", "metadata folder", "import"],
 )
 def test_only_the_public_api_of_snakemake_is_used(repository: Path, pattern: str) -> None:
-    paths = [repository / "Snakefile", *repository.glob("rules/*.smk"), *repository.glob("pipeline_lib/**/*.py")]
+    paths = [
+        repository / "Snakefile",
+        repository / "bootstrap.smk",
+        *repository.glob("rules/*.smk"),
+        *repository.glob("pipeline_lib/**/*.py"),
+    ]
     matches = [
         f"{path}:{number}: {line}"
         for path in paths
