@@ -10,6 +10,7 @@ The results are written as CSV, Parquet or JSON, one video at a time.
 import csv
 import json
 import math
+import signal
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -264,5 +265,8 @@ def submit(snakefile: str, folder: Path, targets: Sequence[str], profile: Path) 
     options = ["--profile", str(profile), "--workflow-profile", "none", "--directory", str(folder.absolute())]
     if Limits.of_profile(profile).jobs is None:
         options += ["--cores", "all"]
-    if run_workflow(project, targets, options, snakefile, name=str(folder)):
+    status = run_workflow(project, targets, options, snakefile, name=str(folder))
+    if status == 128 + signal.SIGINT:
+        raise KeyboardInterrupt
+    if status:
         raise UserError("Some videos were not processed. Run the same command again to resume.")

@@ -197,7 +197,8 @@ def run_workflow(
 
         _watch(process, display, signals)
         if signals:
-            return process.returncode or 1
+            # As in a shell, Ctrl-C gives 130.
+            return 128 + signals[0]
         if process.returncode and not display.num_failed:
             display.print(_tail(errors))
     return process.returncode

@@ -77,7 +77,7 @@ def test_a_terminal_shows_step_and_loss_and_an_interrupt_keeps_the_progress(proj
         finally:
             process.send_signal(signal.SIGINT)
             wait_for(lambda: (shows_progress(), process.poll())[1] is not None)
-    assert process.returncode != 0 and not workers(project, "train")
+    assert process.returncode == 130 and not workers(project, "train")
     assert list((project.folder / STUDENT).parent.glob("checkpoints/step_*.pt"))
 
 
@@ -106,7 +106,7 @@ def test_a_second_run_is_refused_until_the_first_is_killed_and_then_resumes(proj
 
     with start_long_training(project) as second:
         second.terminate()
-        assert second.wait(60) != 0
+        assert second.wait(60) == 143
     assert project.resumed_step("d3d_demo") > 0 and not workers(project, "train")
 
 

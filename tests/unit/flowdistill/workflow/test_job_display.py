@@ -59,5 +59,5 @@ def test_a_job_that_dies_has_failed_unless_the_user_has_interrupted_it(
     Path("Snakefile").write_text(SNAKEFILE)
     Path("job.py").write_text(JOB_THAT_DIES.format(is_interrupted=is_interrupted))
 
-    assert run_workflow(tmp_path, ["student"], []) != 0
+    assert run_workflow(tmp_path, ["student"], []) == (130 if is_interrupted else 1)
     assert re.findall(r"^(failed|stopped) +student", capsys.readouterr().err, re.MULTILINE) == [outcome]
