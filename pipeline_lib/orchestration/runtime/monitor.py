@@ -76,6 +76,7 @@ class Monitor:
         self._log = log
         self._warnings: set[str] = set()
         self._num_parallel = 1
+        self._was_waiting = False
         self._started = self._last_logged = time.monotonic()
 
     @property
@@ -152,8 +153,12 @@ class Monitor:
         lines = [f"{'running':10} {job_label(status)}  {status.describe()}" for status in running[:_MAX_RUNNING_LINES]]
         if len(running) > _MAX_RUNNING_LINES:
             lines.append(f"{'running':10} {counted(len(running) - _MAX_RUNNING_LINES, 'more job')}")
-        if self.rules:
-            lines.append(f"{'overall':10} {self.overall()}{'' if running else '; no job is running at the moment'}")
+        is_waiting = bool(self.rules) and not running and self.num_finished < self.num_jobs
+        if self.rules and running:
+            lines.append(f"{'overall':10} {self.overall()}")
+        elif is_waiting and not self._was_waiting:
+            lines.append(f"{'overall':10} {self.overall()}; the next jobs are queued")
+        self._was_waiting = is_waiting
         if lines:
             self._log("\n".join(lines))
 

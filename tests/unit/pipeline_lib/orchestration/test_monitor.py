@@ -1,5 +1,6 @@
 """Test the progress that jobs report, and compare the time left with schedules that are worked out by hand."""
 
+import itertools
 import logging
 import subprocess
 import time
@@ -102,6 +103,19 @@ def test_a_killed_job_does_not_stay_running(
     for _ in range(2):
         monitor.update()
         assert not monitor.running and monitor.num_finished == 1
+
+
+def test_each_wait_in_the_queue_is_reported_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    hours = itertools.count()
+    monkeypatch.setattr(time, "monotonic", lambda: 3600 * next(hours))
+    lines: list[str] = []
+    monitor = Monitor(tmp_path, lines.append)
+    monitor.rules = {"teacher": "train_teacher", "student": "distill"}
+
+    for statuses in [{}, {}, {}, {"teacher": running("teacher", 5, 5)}, {}, {}]:
+        monitor.statuses = statuses
+        monitor.log_progress()
+    assert ["queued" in line for line in lines] == [True, False, True]
 
 
 def test_progress_is_printed_soon_and_stays_short_for_a_week(
