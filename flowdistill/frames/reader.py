@@ -17,7 +17,7 @@ import av
 import cv2
 import numpy as np
 
-from pipeline_lib.video.timing import FrameRate, main_stream, measure_timing
+from pipeline_lib.video.timing import FrameRate, count_unused_bits, main_stream, measure_timing, video_streams
 
 Box: TypeAlias = tuple[int, int, int, int]
 """Left, top, width and height, in pixels of the frame as a player shows it."""
@@ -482,6 +482,7 @@ class Reader:
 
     Attributes:
         fps: The frame rate. If it varies, the rate that the video sustains.
+        timing: As passed in.
         size: Width and height as a player shows them.
         frames: The deinterlaced frames that have not been read yet, with their times.
         missing: For each box of ``planes``, the ``MissingTime.spans`` so far, in seconds since the first frame.
@@ -504,6 +505,7 @@ class Reader:
         assert timing.fps is not None
         self.fps = timing.min_fps or timing.fps
         self.missing: list[list[tuple[float, float]]] = []
+        self.timing = timing
         self._period = 1 / timing.fps
         self._duration = duration
         self._unused_bits = unused_bits
@@ -582,6 +584,37 @@ class Reader:
         finish = _Graph(output)
         return lambda frame: finish(_tone_map(shrink(frame)))
 
+    def stored_planes(
+        self, fps: float | None, short_side: int, square: bool = False, normalize_contrast: bool = False
+    ) -> Iterator[Planes]:
+        """Yield exactly the frames that the frames stage stores. Unlike ``planes``, this ignores missing time.
+
+        Args:
+            fps: The rate to resample to, or None to keep every frame.
+            short_side: As in ``planes``.
+            square: As in ``planes``.
+            normalize_contrast: As in ``planes``.
+        """
+        convert = self._converter(None, short_side, square, normalize_contrast)
+        count = 0
+        following = next(self.frames, None)
+        while following is not None:
+            start, frame = following
+            following = next(self.frames, None)
+            if following is not None:
+                end = following[0]
+            elif self.timing.min_fps and frame.duration and frame.time_base:
+                # At a variable rate, FFmpeg shows the last frame for as long as the container says.
+                end = start + float(frame.duration * frame.time_base)
+            else:
+                end = start + self._period
+
+            total = math.ceil((end - _NEAREST * self._period) * fps) if fps else count + 1
+            # Repeats are converted again, because the contrast is smoothed over the output frames.
+            while count < total:
+                count += 1
+                yield _to_planes(convert(frame))
+
     def _shown(self) -> Iterator[tuple[av.VideoFrame, float, float]]:
         """Yield each frame with the times at which it appears and disappears."""
         start, frame = next(self.frames)
@@ -633,14 +666,21 @@ class Reader:
                 yield crops
 
 
-def open_video(path: str, unused_bits: int | None = None) -> Reader:
-    """Open a video file that you trust. Videos with 16 bits per sample need the ``unused_bits`` of ``Reader``."""
+def open_video(path: str) -> Reader:
+    """Open a video file that you trust."""
     # A playlist must not make the reader open a network connection.
     options = {"protocol_whitelist": "file"}
-    with av.open(path, options=options) as container:
-        timing = packet_timing(container, main_stream(container))
-    container = av.open(path, options=options)
-    track: Any = main_stream(container)
-    if unused_bits is None and track.format.components[0].bits == 16:
-        raise VideoError(f"{path} has 16 bits per sample: pass `unused_bits`, e.g. 4 for a 12-bit camera")
-    return Reader.of_track(container, track, timing, unused_bits or 0)
+    with av.open(path, options=options, metadata_errors="replace") as container:
+        if not video_streams(container):
+            raise VideoError("the file has no video stream")
+        track = main_stream(container)
+        timing = packet_timing(container, track)
+        has_16_bits = track.format is not None and track.format.components[0].bits == 16
+
+    unused_bits = 0
+    if has_16_bits:
+        with av.open(path, options=options, metadata_errors="replace") as container:
+            unused_bits = min(map(count_unused_bits, container.decode(main_stream(container))), default=0)
+
+    container = av.open(path, options=options, metadata_errors="replace")
+    return Reader.of_track(container, main_stream(container), timing, unused_bits)

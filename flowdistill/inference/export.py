@@ -18,7 +18,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, redirect_stdout
 from dataclasses import replace
 from pathlib import Path
-from types import MethodType
+from types import MethodType, ModuleType
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -27,7 +27,7 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 
 from flowdistill.frames import reader, repeats, silhouettes, views
-from flowdistill.inference import hmm
+from flowdistill.inference import averaging, hmm
 from flowdistill.inference.adapters import Adapter, ClipAdapter, EventAdapter, ViewAdapter
 from flowdistill.inference.native import LIBRARIES, NativeExport, export_native, run_script
 from flowdistill.runs.options import stored_path
@@ -35,9 +35,13 @@ from pipeline_lib.artifacts.atomic import publish, unshare, write_bytes
 from pipeline_lib.artifacts.evaluations import was_computed_from
 from pipeline_lib.artifacts.layout import METRICS, Layout
 from pipeline_lib.artifacts.provenance import code_label
+from pipeline_lib.config.inference import SAMPLING_KEYS, EnsembleConfig
 from pipeline_lib.config.registry import streams
+from pipeline_lib.datasets.matching import VIDEO_SUFFIXES
+from pipeline_lib.loading import jpeg, sampling
 from pipeline_lib.models.inception3d import InceptionHead
 from pipeline_lib.models.layers import PaddedConv3d, PaddedMaxPool3d
+from pipeline_lib.utils import errors
 from pipeline_lib.utils.caches import can_be_written
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.safe_load import parse_json
@@ -47,7 +51,10 @@ from pipeline_lib.video import timing
 logger = logging.getLogger(__name__)
 
 EXCLUDE_FROM_FINGERPRINT = True
-DATA_FILES = ("model_card.md.j2",)
+DATA_FILES = ("model_card.md.j2", "ensemble_card.md.j2", "script_usage.md.j2", "metrics_and_classes.md.j2")
+
+ENSEMBLE_FILE = "ensemble.json"
+MEMBERS_FOLDER = "members"
 
 TOLERANCE = 1e-3
 """Largest accepted difference between torch's and onnxruntime's float32 outputs, relative to the largest output."""
@@ -57,6 +64,9 @@ INT8_TOLERANCE = 0.1
 _AXES = {0: "batch", 2: "frames", 3: "height", 4: "width"}
 _ONNX_FILES = ("model.onnx", "views.py", "silhouettes.py", "hmm.py", "reader.py", "repeats.py", "timing.py")
 _FILES = ("README.md", "model.safetensors", "model.pt2", *_ONNX_FILES, *(f"{name}_model" for name in LIBRARIES))
+# Users may have added files with these names to an export, so they belong to it only if its model card names them.
+_NAMED_FILES = ("predict.py", "preprocessing", MEMBERS_FOLDER, ENSEMBLE_FILE)
+_SCRIPT_MODULES = (averaging, errors, jpeg, reader, sampling, timing)
 _FOOTER = b"\n<!-- Written by `flowdistill export`. Remove this line to keep it from replacing the file. -->\n"
 
 
@@ -151,24 +161,28 @@ class LoadedWeights(NamedTuple):
         return [path.parent for path in metrics if was_computed_from(path.parent, content)]
 
 
-def export_model(adapter: Adapter, weights: LoadedWeights, folder: Path, onnx: bool, pytorch: bool | None) -> list[str]:
+def export_model(
+    members: Sequence[tuple[Adapter, LoadedWeights]],
+    ensemble: EnsembleConfig | None,
+    folder: Path,
+    onnx: bool,
+    pytorch: bool | None,
+) -> list[str]:
     """Write a model and its model card into a folder, and return the names of the files and subfolders written.
 
     Args:
-        adapter: The model, on the CPU.
-        weights: The weights that the model was loaded from.
+        members: The model, or each member of an ensemble, on the CPU and with the weights that it was loaded from.
+        ensemble: How the members are combined, or None for a single model.
         folder: A new folder, or an earlier export to replace.
-        onnx: Whether to write ``model.onnx`` and, for a model from ``fit``, the preprocessing code.
+        onnx: Whether to write ``model.onnx`` and the preprocessing code.
         pytorch: Whether to write ``model.pt2`` and the native format. If None, they are written for every model that
             does not come from ``fit``.
 
     Raises:
         UserError: If unrelated files would be replaced, or if a format does not reproduce the model's outputs.
     """
-    existing = [name for name in _FILES if (folder / name).exists()]
-    card = folder / "README.md"
-    if existing and not (card.is_file() and _FOOTER.strip() in card.read_bytes()):
-        raise UserError(f"Exporting to {folder} would overwrite {', '.join(existing)}. Choose a different folder.")
+    adapter, weights = members[0]
+    _check_replaceable(folder, _FILES)
     if adapter.device.type != "cpu":
         raise UserError("Only a model on the CPU can be exported. Load it with device='cpu'.")
     if pytorch is None:
@@ -179,7 +193,10 @@ def export_model(adapter: Adapter, weights: LoadedWeights, folder: Path, onnx: b
     folder.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(prefix=".export-", dir=folder) as temporary:
         staging = Path(temporary)
-        _write_files(adapter, weights, staging, onnx, pytorch)
+        if ensemble is None:
+            _write_files(adapter, weights, staging, onnx, pytorch)
+        else:
+            _write_ensemble(members, ensemble, staging, onnx, pytorch)
         names = _replace_export(staging, folder)
 
     if isinstance(adapter, ViewAdapter) and adapter.layout and can_be_written(adapter.layout.root):
@@ -189,43 +206,122 @@ def export_model(adapter: Adapter, weights: LoadedWeights, folder: Path, onnx: b
     return names
 
 
-def _write_files(adapter: Adapter, weights: LoadedWeights, folder: Path, onnx: bool, pytorch: bool) -> None:
-    """Write all files of an export into an empty folder."""
+def _exported_names(folder: Path) -> list[str]:
+    """List the names that may belong to an earlier export in a folder."""
+    path = folder / "README.md"
+    card = path.read_bytes() if path.is_file() else b""
+    if _FOOTER.strip() not in card:
+        return []
+    return [*_FILES, *(name for name in _NAMED_FILES if f"`{name}`".encode() in card)]
+
+
+def _check_replaceable(folder: Path, names: Iterable[str]) -> None:
+    """Raise ``UserError`` if any of these files exists, but does not belong to an earlier export."""
+    exported = _exported_names(folder)
+    unrelated = [name for name in names if name not in exported and (folder / name).exists()]
+    if unrelated:
+        raise UserError(f"Exporting to {folder} would overwrite {', '.join(unrelated)}. Choose a different folder.")
+
+
+def _copy_source(source: Path, destination: Path, modules: Iterable[ModuleType], package: str) -> None:
+    """Copy a Python file, and redirect its imports of ``modules`` to their copies, whose prefix is ``package``."""
+    code = source.read_text("utf-8")
+    for module in modules:
+        name = module.__name__.rpartition(".")[2]
+        code = code.replace(f"from {module.__name__} import", f"from {package}{name} import")
+    write_bytes(destination, code.encode())
+
+
+def _copy_modules(modules: Sequence[ModuleType], folder: Path, package: str = "") -> None:
+    for module in modules:
+        source = Path(str(module.__file__))
+        _copy_source(source, folder / source.name, modules, package)
+
+
+def _write_script(folder: Path) -> None:
+    """Write ``predict.py``, which prepares videos with copies of the modules that the evaluation runs."""
+    _copy_source(Path(__file__).with_name("standalone.py"), folder / "predict.py", _SCRIPT_MODULES, "preprocessing.")
+    _copy_modules(_SCRIPT_MODULES, folder / "preprocessing", "preprocessing.")
+    write_bytes(folder / "preprocessing" / "__init__.py", b"")
+
+
+def _supports_script(adapter: ClipAdapter, static_axes: Mapping[str, str]) -> bool:
+    """Return whether ``predict.py`` can run a network, and warn about a classifier that it cannot run."""
+    if adapter.config.task != "classification":
+        return False
+    if adapter.config.modality != "rgb":
+        reason = "needs optical flow"
+    elif adapter.protocol().num_clips == "all_frames" and "frames" in static_axes:
+        reason = "takes whole videos, but its ONNX model has a fixed length"
+    else:
+        return True
+    logger.warning(f"The export has no predict.py, because {adapter.name} {reason}. Run it with flowdistill instead.")
+    return False
+
+
+def _write_card(folder: Path, template: str, **context: Any) -> None:
+    text = load_template(__package__, [template, *DATA_FILES]).render(context)
+    write_bytes(folder / "README.md", text.encode() + _FOOTER)
+
+
+def _write_ensemble(
+    members: Sequence[tuple[Adapter, LoadedWeights]], ensemble: EnsembleConfig, folder: Path, onnx: bool, pytorch: bool
+) -> None:
+    """Write the export of an ensemble into an empty folder, with a subfolder for each member."""
+    has_script = True
+    for number, (adapter, weights) in enumerate(members):
+        subfolder = folder / MEMBERS_FOLDER / str(number)
+        subfolder.mkdir(parents=True)
+        has_script &= _write_files(adapter, weights, subfolder, onnx, pytorch, is_member=True)
+    if has_script:
+        _write_script(folder)
+
+    write_bytes(folder / ENSEMBLE_FILE, ensemble.model_dump_json(indent=2).encode())
+    adapters = [adapter for adapter, _ in members]
+    context = {"adapters": adapters, "config": adapters[0].config, "evaluations": ensemble.evaluations}
+    _write_card(folder, "ensemble_card.md.j2", **context, ensemble=ensemble, onnx=onnx, has_script=has_script)
+
+
+def _write_files(
+    adapter: Adapter, weights: LoadedWeights, folder: Path, onnx: bool, pytorch: bool, is_member: bool = False
+) -> bool:
+    """Write the export of a single model into an empty folder, and return whether ``predict.py`` can run it."""
+    supports_script = False
     is_fit = not isinstance(adapter, ClipAdapter)
     context: dict[str, Any] = {"evaluations": weights.metadata.get("evaluations", {}), "native": None}
     if isinstance(adapter, ClipAdapter):
         context |= _describe_experiment(adapter, weights)
         if onnx:
             context["static_axes"] = _export_clip_network(adapter, folder / "model.onnx")
+            supports_script = _supports_script(adapter, context["static_axes"])
         if pytorch:
             context["native"] = _export_pytorch(adapter, folder)
     elif onnx and isinstance(adapter, ViewAdapter):
         context |= _export_fused_model(adapter, folder / "model.onnx")
-        write_bytes(folder / "views.py", Path(views.__file__).read_bytes().replace(b"flowdistill.frames.", b""))
-        write_bytes(folder / "silhouettes.py", Path(silhouettes.__file__).read_bytes())
-        write_bytes(folder / "timing.py", Path(timing.__file__).read_bytes())
-        write_bytes(folder / "reader.py", Path(reader.__file__).read_bytes().replace(b"pipeline_lib.video.", b""))
-        if isinstance(adapter, EventAdapter):
-            write_bytes(folder / "hmm.py", Path(hmm.__file__).read_bytes())
-            source = Path(repeats.__file__).read_bytes()
-            write_bytes(folder / "repeats.py", source.replace(b"pipeline_lib.video.", b""))
+        event_modules = [hmm, repeats] if isinstance(adapter, EventAdapter) else []
+        _copy_modules([views, silhouettes, timing, reader, *event_modules], folder)
 
-    template = load_template(__package__, DATA_FILES)
-    text = template.render(context, adapter=adapter, config=adapter.config, is_fit=is_fit, onnx=onnx, pytorch=pytorch)
-    write_bytes(folder / "README.md", text.encode() + _FOOTER)
+    has_script = supports_script and not is_member
+    if has_script:
+        _write_script(folder)
+    context |= {"adapter": adapter, "config": adapter.config, "is_fit": is_fit, "has_script": has_script}
+    _write_card(folder, "model_card.md.j2", **context, onnx=onnx, pytorch=pytorch)
     write_bytes(folder / "model.safetensors", weights.content)
+    return supports_script
 
 
 def _replace_export(staging: Path, folder: Path) -> list[str]:
     """Move a finished export into ``folder``. Old files are deleted first, so an interruption cannot mix two models."""
+    names = [name for name in (*_FILES, *_NAMED_FILES) if (staging / name).exists()]
+    _check_replaceable(folder, names)
+
     # The model card marks the folder as an export, so it is not deleted, and it is the first file to be replaced.
-    for path in (folder / name for name in _FILES if name != "README.md"):
+    for path in (folder / name for name in _exported_names(folder) if name != "README.md"):
         if path.is_dir() and not path.is_symlink():
             shutil.rmtree(path)
         else:
             path.unlink(missing_ok=True)
 
-    names = [name for name in _FILES if (staging / name).exists()]
     for name in names:
         if (staging / name).is_dir():
             (staging / name).rename(folder / name)
@@ -235,10 +331,23 @@ def _replace_export(staging: Path, folder: Path) -> list[str]:
 
 
 def _clip_shape(adapter: ClipAdapter) -> tuple[int, int, int, int]:
-    """Return the shape (C, T, H, W) of a network's training clips. Each frame pair counts as two frames."""
-    sampling = adapter.trained.sampling
-    num_frames = sampling.num_frames * (2 if adapter.model.input.takes_pairs else 1)
-    return adapter.model.input.channels, num_frames, sampling.crop, sampling.crop
+    """Return the shape (C, T, H, W) of a network's evaluation clips. Each frame pair counts as two frames."""
+    protocol = adapter.protocol()
+    num_frames = protocol.num_frames or adapter.trained.sampling.num_frames
+    crop = protocol.crop or adapter.trained.sampling.crop
+    return adapter.model.input.channels, num_frames * (2 if adapter.model.input.takes_pairs else 1), crop, crop
+
+
+def _script_config(adapter: ClipAdapter) -> dict[str, Any]:
+    """Collect the settings that ``predict.py`` reads, including those that a weights file omits as defaults."""
+    config = adapter.config
+    return {
+        "frame_format": dict(config.frame_format),
+        "sampling": {key: getattr(config.sampling, key) for key in sorted(SAMPLING_KEYS)},
+        "protocol": dict(adapter.protocol()),
+        "multi_label": config.multi_label,
+        "video_suffixes": sorted(VIDEO_SUFFIXES),
+    }
 
 
 def _describe_experiment(adapter: ClipAdapter, weights: LoadedWeights) -> dict[str, Any]:
@@ -247,12 +356,16 @@ def _describe_experiment(adapter: ClipAdapter, weights: LoadedWeights) -> dict[s
     spec = metadata.get("specification", {})
     provenance = metadata.get("provenance", {})
     inputs = provenance.get("beside") or {}
+    short_side, resize = sampling.eval_resize(adapter.trained.sampling, crop=_clip_shape(adapter)[-1])
 
     return {
         "spec": spec,
         "version": code_label(provenance) if isinstance(provenance.get("code"), dict) else provenance.get("version"),
         "manifest": next((digest for name, digest in inputs.items() if name.startswith("manifests/")), None),
         "sampling": metadata["config"]["sampling"],
+        "protocol": adapter.protocol(),
+        "short_side": short_side,
+        "resize": resize,
         "modalities": streams(adapter.config.modality),
         "clip_shape": ", ".join(map(str, _clip_shape(adapter))),
         "evaluations": {path.name: parse_json((path / METRICS).read_text("utf-8")) for path in weights.evaluations()},
@@ -431,4 +544,6 @@ def _export_with_axes(adapter: ClipAdapter, axes: tuple[int, ...], path: Path) -
         traced = Path(folder, "traced.onnx")
         torch.onnx.export(network, (clips[0],), str(traced), **options)
         examples = (({"clip": clip.numpy()}, adapter.model(clip).numpy()) for clip in clips)
-        _save_verified(onnx.load(str(traced)), adapter.classes, examples, path, TOLERANCE)
+        graph = onnx.load(str(traced))
+        graph.metadata_props.add(key="config", value=json.dumps(_script_config(adapter)))
+        _save_verified(graph, adapter.classes, examples, path, TOLERANCE)

@@ -12,7 +12,7 @@ from flowdistill.encoders.backbones import fetch_backbone
 from flowdistill.encoders.fitted_model import FusedModel
 from flowdistill.inference.adapters import ClipAdapter, EventAdapter, ViewAdapter
 from flowdistill.inference.encoder_plugins import load_encoder_plugins
-from flowdistill.inference.export import LoadedWeights
+from flowdistill.inference.export import ENSEMBLE_FILE, MEMBERS_FOLDER, LoadedWeights
 from flowdistill.inference.predictor import EnsemblePredictor, Predictor
 from flowdistill.runs.layout import FUSION
 from flowdistill.runs.options import locate_backbone, run_plugins
@@ -88,12 +88,15 @@ def load_model(
     plugins = [plugins] if isinstance(plugins, str | Path) else plugins
     layout = Layout(Path(root))
     path = Path(name)
-    if (path / FUSION).is_file() and not run_layout(path) and not layout.weights(str(name), split, seed).is_file():
+    # An experiment takes precedence over an export folder of the same name.
+    is_experiment = layout.weights(str(name), split, seed).is_file() or layout.evaluated(str(name), split, seed)
+    if (path / FUSION).is_file() and not run_layout(path) and not is_experiment:
         path /= FUSION
+    is_exported_ensemble = (path / ENSEMBLE_FILE).is_file() and not is_experiment
     is_file = path.suffix == ".safetensors"
     is_pretrained = str(name).startswith((*PUBLISHERS, IMPORTED))
     fused = find_model(path)
-    if (is_file or is_pretrained or fused) and (split, seed) != (1, 0):
+    if (is_file or is_pretrained or fused or is_exported_ensemble) and (split, seed) != (1, 0):
         raise UserError(f"split and seed select a run of an experiment; they do not apply to {name}.")
 
     if fused is not None:
@@ -106,6 +109,8 @@ def load_model(
     if backbone is not None:
         raise UserError(f"backbone applies only to a model from `fit`, not to {name}.")
 
+    if is_exported_ensemble:
+        return _load_exported_ensemble(path, device, num_threads)
     if is_file:
         if not path.is_file():
             raise UserError(f"{path} is missing.")
@@ -190,6 +195,16 @@ def _load_ensemble(layout: Layout, evaluation: Path, device: str, num_threads: i
         evaluations={evaluation.name: summary} if metrics["metrics"] else {},
     )
     return EnsemblePredictor(members, ensemble)
+
+
+def _load_exported_ensemble(folder: Path, device: str, num_threads: int) -> EnsemblePredictor:
+    path = folder / ENSEMBLE_FILE
+    try:
+        ensemble = EnsembleConfig.model_validate_json(path.read_bytes())
+    except ValueError:
+        raise UserError(f"{path} is damaged, or from another version of flowdistill. Export the model again.") from None
+    files = [folder / MEMBERS_FOLDER / str(number) / FUSION for number in range(len(ensemble.weights))]
+    return EnsemblePredictor([_load_network(file, device, num_threads) for file in files], ensemble)
 
 
 def average_models(models: Sequence[Predictor], average: Averaged = "scores") -> Predictor:

@@ -70,6 +70,7 @@ class Predictor:
         classes: Class names in the order of the probabilities.
         device: The device that the model runs on.
         path: The weights file that the model was loaded from. None for an ensemble.
+        metadata: The metadata of that file, such as the ``specification`` of the training.
     """
 
     def __init__(self, adapter: Adapter, num_threads: int = 1, weights: LoadedWeights | None = None) -> None:
@@ -78,6 +79,7 @@ class Predictor:
         self.num_threads = num_threads
         self.path = weights.path if weights else None
         self.digest = hashlib.sha256(weights.content).hexdigest() if weights else ""
+        self.metadata = weights.metadata if weights else {}
         self.name = adapter.name
         self.classes = adapter.classes
         self.device = adapter.device
@@ -368,11 +370,13 @@ class Predictor:
 
         The export always contains ``model.safetensors``, and every other format is verified against this model. The
         weights in memory are exported, even if the model has been retrained since :func:`flowdistill.load_model`.
+        An ensemble has these files once per member, in ``members/``.
 
         Args:
             folder: A new folder, or an earlier export to replace.
             onnx: Whether to write ``model.onnx``. For a model from ``fit``, the file includes the encoders and comes
-                with Python files for preprocessing.
+                with Python files for preprocessing. Any other RGB classifier gets ``predict.py``, which classifies
+                video files without PyTorch.
             pytorch: Whether to write ``model.pt2`` with ``torch.export`` and, for a torchvision, timm or transformers
                 model, the weights in that library's format. This is the default, except for models from ``fit``, which
                 do not support it.
@@ -384,9 +388,12 @@ class Predictor:
             UserError: If unrelated files would be overwritten, or if a format cannot represent the model. An earlier
                 export is then left unchanged.
         """
-        adapter = self.adapter
-        assert self._weights is not None
-        return export_model(adapter, self._weights, Path(folder), onnx, pytorch)
+        members = []
+        for member in self.members:
+            assert member._weights is not None
+            members.append((member.adapter, member._weights))
+        ensemble = self.ensemble if isinstance(self, EnsemblePredictor) else None
+        return export_model(members, ensemble, Path(folder), onnx, pytorch)
 
     def gradcam(
         self,

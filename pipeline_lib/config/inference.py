@@ -25,7 +25,7 @@ from pipeline_lib.config.registry import TASKS, eval_modalities
 from pipeline_lib.config.training import SamplingConfig
 from pipeline_lib.utils.errors import UserError
 
-_SAMPLING_KEYS = {
+SAMPLING_KEYS = {
     "num_frames",
     "stride",
     "fps",
@@ -91,7 +91,7 @@ class InferenceConfig(Section):
 
     @field_serializer("sampling")
     def _drop_augmentations(self, sampling: SamplingConfig | None) -> dict[str, Any] | None:
-        return None if sampling is None else sampling.model_dump(mode="json", include=_SAMPLING_KEYS)
+        return None if sampling is None else sampling.model_dump(mode="json", include=SAMPLING_KEYS)
 
     @field_serializer("motion")
     def _drop_video_selection(self, motion: Motion | None) -> dict[str, Any] | None:

@@ -13,7 +13,7 @@ from pipeline_lib.config.experiments import EvalConfig
 from pipeline_lib.config.training import SamplingConfig
 from pipeline_lib.loading.dataset import Batch, ClipReader, clip_loader
 from pipeline_lib.loading.index import ClipIndex
-from pipeline_lib.loading.sampling import ClipRequest, video_requests
+from pipeline_lib.loading.sampling import ClipRequest, first_duplicates, video_requests
 
 # Limits per forward pass (the pixel limit is eight 64 × 224² clips). They are fixed so that outputs do not depend on
 # where an evaluation was resumed.
@@ -22,21 +22,6 @@ CLIPS_PER_PASS = 64
 
 ClipId = tuple[int, int]
 """(video row in the index, clip index within the video)."""
-
-
-def first_duplicates(requests: Sequence[ClipRequest], height: int, width: int) -> list[int]:
-    """Map each clip of a video to the index of the first identical clip, so duplicates are computed once.
-
-    Duplicates occur when the video is barely longer than a clip or the resized frame is no larger than the crop.
-
-    Args:
-        requests: The clips, which must differ only in their frames and crop position.
-        height: Height of the stored frames, in pixels.
-        width: Their width.
-    """
-    first_index: dict[object, int] = {}
-    keys = [(request.start, request.frames, request.cut(height, width).corner) for request in requests]
-    return [first_index.setdefault(key, i) for i, key in enumerate(keys)]
 
 
 def split_evenly(clip_ids: list[ClipId], limit: int) -> list[list[ClipId]]:

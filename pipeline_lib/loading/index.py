@@ -19,7 +19,8 @@ from pipeline_lib.artifacts.tables import read_table
 from pipeline_lib.config.data import SyntheticConfig
 from pipeline_lib.loading.columns import Column, SharedPickle
 from pipeline_lib.loading.keyframes import Keyframes, read_keyframes
-from pipeline_lib.loading.sampling import StoredVideo, Strengths, read_strengths
+from pipeline_lib.loading.sampling import StoredVideo
+from pipeline_lib.loading.strengths import Strengths, read_strengths
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.platforms import allow_open_files
 from pipeline_lib.video.shards import Shard

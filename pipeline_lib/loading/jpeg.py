@@ -10,7 +10,6 @@ import numpy as np
 import simplejpeg
 
 from pipeline_lib.loading.sampling import PADDING, ClipRequest, Cut
-from pipeline_lib.video.shards import padded
 
 if TYPE_CHECKING:
     from pipeline_lib.loading.index import FrameSource
@@ -255,6 +254,9 @@ def decode_motion(
     Raises:
         StoredFrameError: If a JPEG is invalid or has the wrong shape.
     """
+    # An export ships this file for its RGB functions, without the shards' module.
+    from pipeline_lib.video.shards import padded
+
     num_channels = out[0].shape[-1]
     expected = (num_channels * padded(height), width)
 

@@ -1,19 +1,23 @@
-"""Temporal and spatial clip sampling as pure functions of seed, epoch, sample index and motion strength."""
+"""Temporal and spatial clip sampling as pure functions of seed, epoch and sample index.
+
+An export ships this file, so it must import neither torch nor the configuration.
+"""
+
+from __future__ import annotations
 
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from pathlib import Path
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 
-from pipeline_lib.artifacts.provenance import artifact_digest
-from pipeline_lib.artifacts.tables import read_table
-from pipeline_lib.config.experiments import EvalConfig
-from pipeline_lib.config.training import PadMode, SamplingConfig
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.video.timing import RATE_TOLERANCE
+
+if TYPE_CHECKING:
+    from pipeline_lib.config.experiments import EvalConfig
+    from pipeline_lib.config.training import PadMode, SamplingConfig
 
 # RNG stream IDs. Each gives an independent stream for the same seed.
 ORDER = 1
@@ -325,7 +329,7 @@ class ClipRequest:
         starts = indices - frame_offsets(self.num_frames, self.stride) if self.pad_mode == "loop" else self.start
         return np.where(indices == PADDING, PADDING, np.clip(starts + offsets, 0, video_frames - 1))
 
-    def as_pairs(self, video_frames: int) -> "ClipRequest":
+    def as_pairs(self, video_frames: int) -> ClipRequest:
         """Return the request for the RGB frames that this clip's flow is computed from."""
         assert self.frames is not None and self.frame_offset is not None
         frames = tuple(min(frame + step, video_frames - 1) for frame in self.frames for step in (0, self.frame_offset))
@@ -471,96 +475,6 @@ def resampled_request(request: ClipRequest, sampling: SamplingConfig, video: Sto
     return replace(request, start=start, num_frames=sampling.num_frames, stride=stride)
 
 
-@dataclass(frozen=True)
-class Strengths:
-    """Per-frame motion strength of all videos in one array shared by workers (300 MB for 240,000 videos)."""
-
-    values: np.ndarray
-    """Mean absolute motion as a fraction of the quantization bound, float32 in [0, 1]."""
-    first: np.ndarray
-    """Offset of each video in ``values``, int64 (N,)."""
-
-    def of_video(self, video: int, video_frames: int) -> np.ndarray:
-        """Return the strengths of one video, float32 (video_frames,)."""
-        first = int(self.first[video])
-        return self.values[first : first + video_frames]
-
-
-class MotionStarts(NamedTuple):
-    """Candidate starts of a video's motion clips, ascending int64 (S,) with S ≥ 1, and how many pass the threshold γ.
-
-    If none does, ``starts`` holds the strongest clips instead.
-    """
-
-    starts: np.ndarray
-    num_allowed: int
-
-
-def strong_starts(
-    strengths: np.ndarray,
-    num_frames: int,
-    stride: float,
-    threshold: float,
-    every_frame: bool = True,
-    pad_mode: PadMode = "loop",
-) -> MotionStarts:
-    """Return the starts of the clips whose motion exceeds a threshold, falling back to the two strongest.
-
-    MoDist samples only "temporal regions with strong motion cues", i.e. frames with Σ P_i / K > γ (section 3.1), and
-    does not say how it handles videos without any. Dropping them would shrink the dataset, so we use the clips with the
-    highest mean strength. Two are returned so that the two motion views can differ.
-
-    Args:
-        strengths: float (T,) motion strength of each frame of the video.
-        num_frames: The clip length.
-        stride: In stored frames.
-        threshold: γ, in the unit of ``strengths``. 0 allows every start.
-        every_frame: Whether each frame of a clip must exceed γ, instead of their mean.
-        pad_mode: As in ``frame_indices``. Padded frames are ignored.
-    """
-    # Comparing in float32 would round γ.
-    strengths = strengths.astype(np.float64)
-    video_frames = len(strengths)
-    starts = np.arange(latest_start(num_frames, stride, video_frames) + 1)
-    if threshold <= 0.0:
-        return MotionStarts(starts, len(starts))
-
-    offsets = frame_indices(0, num_frames, stride, video_frames, pad_mode)
-    clips = strengths[starts[:, None] + offsets[offsets != PADDING]]
-    means = clips.mean(axis=1)
-    strong = np.flatnonzero((clips.min(axis=1) if every_frame else means) > threshold)
-    if len(strong):
-        return MotionStarts(strong, len(strong))
-    return MotionStarts(np.sort(np.argsort(-means, kind="stable")[:2]), 0)
-
-
-def read_strengths(
-    paths: Sequence[Path], ids: Sequence[str], shards: np.ndarray, video_frames: np.ndarray
-) -> tuple[Strengths, list[str]]:
-    """Load the motion strengths of the videos in an index, and return them with the digests of their tables.
-
-    Args:
-        paths: The strength table of each shard.
-        ids: The N videos.
-        shards: int (N,) index in ``paths`` of each video.
-        video_frames: int (N,) stored frames per video.
-    """
-    first = np.cumsum(video_frames) - video_frames
-    values = np.zeros(video_frames.sum(), np.float32)
-    digests = []
-    for shard in np.unique(shards):
-        path = paths[shard]
-        table = read_table(path, hint="the rule motion_strength makes it from its motion shard")
-        rows = {id: row.values.to_numpy() for id, row in zip(table["id"].to_pylist(), table["strength"], strict=True)}
-        digests.append(artifact_digest(path))
-        for video in np.flatnonzero(shards == shard).tolist():
-            strengths = rows.get(ids[video])
-            if strengths is None or len(strengths) != video_frames[video]:
-                raise UserError(f"{path} does not fit its motion shard ({ids[video]}): delete it and run again")
-            values[first[video] : first[video] + len(strengths)] = strengths
-    return Strengths(values, first), digests
-
-
 def crop_positions(num_crops: int, height: int, width: int) -> list[tuple[float, float]]:
     """Return (vertical, horizontal) crop positions in [0, 1], spaced along the longer side.
 
@@ -635,3 +549,18 @@ def video_requests(protocol: EvalConfig, sampling: SamplingConfig, video: Stored
     return [
         replace(clip, vertical=vertical, horizontal=horizontal) for clip in clips for vertical, horizontal in positions
     ]
+
+
+def first_duplicates(requests: Sequence[ClipRequest], height: int, width: int) -> list[int]:
+    """Map each clip of a video to the index of the first identical clip, so duplicates are computed once.
+
+    Duplicates occur when the video is barely longer than a clip or the resized frame is no larger than the crop.
+
+    Args:
+        requests: The clips, which must differ only in their frames and crop position.
+        height: Height of the stored frames, in pixels.
+        width: Their width.
+    """
+    first_index: dict[object, int] = {}
+    keys = [(request.start, request.frames, request.cut(height, width).corner) for request in requests]
+    return [first_index.setdefault(key, i) for i, key in enumerate(keys)]

@@ -34,6 +34,7 @@ from pipeline_lib.video.signatures import SignatureBuilder
 from pipeline_lib.video.timing import (
     THUMBNAIL_SIDE,
     FrameRate,
+    count_unused_bits,
     distinct_frames,
     frame_change,
     main_stream,
@@ -146,7 +147,7 @@ class _FrameStats:
         self._changes: list[float] = []
         self._darkest = 255.0
         self._brightest = 0.0
-        self._largest_sample = 0
+        self._unused_bits = 16
         self.has_16_bits = False
 
     def add(self, frame: av.VideoFrame) -> None:
@@ -154,11 +155,7 @@ class _FrameStats:
         components = frame.format.components
         if components and components[0].bits == 16:
             self.has_16_bits = True
-            dtype = ">u2" if frame.format.is_big_endian else "<u2"
-            for plane in frame.planes:
-                samples = np.frombuffer(plane, dtype).reshape(plane.height, -1)  # type: ignore[call-overload]
-                width = plane.width * len(components) // len(frame.planes)
-                self._largest_sample = max(self._largest_sample, int(samples[:, :width].max()))
+            self._unused_bits = min(self._unused_bits, count_unused_bits(frame))
 
         if not self._describe_content:
             return
@@ -180,8 +177,7 @@ class _FrameStats:
 
     def summary(self) -> dict[str, Any]:
         """Return the fields of ``Probe`` that need all frames."""
-        # Cameras have 8, 10, 12 or 14 bits.
-        unused = min(8, (16 - self._largest_sample.bit_length()) // 2 * 2) if self.has_16_bits else 0
+        unused = self._unused_bits if self.has_16_bits else 0
         changes = [change * 2**unused for change in self._changes]
         return {
             "unused_bits": unused,

@@ -1,4 +1,4 @@
-"""Select a file's video stream, measure its frame rate from its timestamps, and find its duplicate frames."""
+"""Select a file's video stream, measure its frame rate and its bit depth, and find its duplicate frames."""
 
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
@@ -47,6 +47,17 @@ def main_stream(container: Any) -> Any:
         return context is not None, stream.frames != 1, _has_disposition(stream, "default"), area
 
     return max(video_streams(container), key=rank)
+
+
+def count_unused_bits(frame: Any) -> int:
+    """Count the high bits that are zero in all 16-bit samples of a PyAV frame. Cameras use 8, 10, 12 or 14 bits."""
+    dtype = ">u2" if frame.format.is_big_endian else "<u2"
+    largest = 0
+    for plane in frame.planes:
+        samples = np.frombuffer(plane, dtype).reshape(plane.height, -1)
+        width = plane.width * len(frame.format.components) // len(frame.planes)
+        largest = max(largest, int(samples[:, :width].max()))
+    return min(8, (16 - largest.bit_length()) // 2 * 2)
 
 
 @dataclass(frozen=True)

@@ -20,12 +20,11 @@ from pipeline_lib.loading.sampling import (
     COLORS,
     MOTION_VIEW,
     ClipRequest,
-    MotionStarts,
     generator,
     latest_start,
     stored_stride,
-    strong_starts,
 )
+from pipeline_lib.loading.strengths import MotionStarts, strong_starts
 
 NUM_VIEWS = 2
 

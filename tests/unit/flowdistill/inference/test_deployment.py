@@ -9,13 +9,18 @@ from unittest.mock import patch
 import numpy as np
 import pytest
 import torch
+from ffmpeg_command import ffmpeg
+from hypothesis import given, settings
+from hypothesis import strategies as st
 from known_models import color_meter
+from model_card import run_script
 from scipy.special import expit, softmax
 from small_tree import CLASSES, NUM_SHARDS, frames_of, make_tree, training_spec, with_tiny_model, write_video
 
-from flowdistill import UserError, load_model
+from flowdistill import ClipDataset, UserError, load_model
 from flowdistill.__main__ import main
 from flowdistill.inference import predictor as predictor_module
+from flowdistill.inference import standalone
 from flowdistill.inference.load import average_models
 from pipeline_lib.artifacts.checksums import write_checked_json
 from pipeline_lib.artifacts.evaluations import remember_protocols
@@ -27,6 +32,7 @@ from pipeline_lib.config.job_specs import EnsembleSpec, EvaluationSpec, FramesSp
 from pipeline_lib.config.objectives import Classification
 from pipeline_lib.evaluation.ensemble import evaluate_ensemble
 from pipeline_lib.evaluation.evaluate import evaluate
+from pipeline_lib.loading.sampling import video_requests
 from pipeline_lib.models.build import build_network
 from pipeline_lib.models.io import save_weights
 from pipeline_lib.tasks.classification.scores import ScoreFile
@@ -133,6 +139,7 @@ def test_a_model_follows_its_main_protocol_wherever_it_is_taken(lab: Lab, tmp_pa
         logits = model.model(model.preprocess(lab.videos[0]))
         assert_close(logits.softmax(dim=1).mean(dim=0), lab.evaluated("a", protocol)[0])
         assert_close(model.features(lab.videos[0], layer="logits"), logits)
+        assert_close(model.model(ClipDataset.from_model(model, "validation")[0]["views"]), logits)
         assert next(model.stream(lab.videos[0])).num_clips == len(logits)
         assert model.predict(lab.videos[0], num_clips=3).num_clips == 3 * PROTOCOLS[protocol].num_crops
     # An interrupted `predict` must not resume with the results of the other protocol.
@@ -184,3 +191,74 @@ def test_an_ensemble_streams_and_embeds_with_the_frame_format_of_each_member() -
             needs_one_network()
     with pytest.raises(UserError, match="classes"):
         average_models([members[0], color_meter(classes=("green", "red", "blue"))])
+
+
+def test_a_dataset_refuses_shards_with_other_settings_than_the_model(lab: Lab) -> None:
+    lab.train("a")
+    frames = lab.layout.root / "frames/tiny"
+    shutil.copytree(frames / "slow", frames / "native", dirs_exist_ok=True)
+    with pytest.raises(UserError, match="other settings"):
+        ClipDataset.from_model(load_model("a", lab.layout.root))
+
+
+@pytest.mark.parametrize("task", ["classification", pytest.param("multi_label", marks=pytest.mark.slow)])
+def test_an_exported_ensemble_reproduces_its_evaluation(lab: Lab, task: str, tmp_path: Path) -> None:
+    lab.task = task
+    write_checked_json(lab.layout.metrics("both", 1, 0, "six"), lab.train_ensemble("slow") | {"weights": [0.2, 0.8]})
+    expected = 0.2 * lab.evaluated("a") + 0.8 * lab.evaluated("b")
+    folder = tmp_path / "export"
+    assert main(["export", "both", "--root", str(lab.layout.root), "-o", str(folder), "--no-pytorch"]) == 0
+    shutil.rmtree(lab.layout.root)
+    assert_close(lab.predicted(folder), expected)
+
+    failed, *rows = run_script(folder, folder / "README.md", *lab.videos, status=1)
+    assert failed["problem"] and not failed["label"]
+    threshold = 0.5 if task == "multi_label" else 0
+    for video, probabilities in zip(lab.videos, expected, strict=True):
+        labels = {name: value for name, value in zip(CLASSES, probabilities, strict=True) if value >= threshold}
+        printed = {
+            row["label"]: float(row["probability"]) for row in rows if row["video"] == str(video) and row["rank"]
+        }
+        assert printed == pytest.approx(labels, abs=1e-3)
+
+    color_meter().export(folder, onnx=False, pytorch=False)
+    assert {path.name for path in folder.iterdir()} == {"README.md", "model.safetensors"}
+
+
+def test_a_new_export_keeps_a_script_that_the_user_has_added(tmp_path: Path) -> None:
+    color_meter().export(tmp_path, onnx=False, pytorch=False)
+    (tmp_path / "predict.py").write_text("mine")
+    color_meter().export(tmp_path, onnx=False, pytorch=False)
+    with pytest.raises(UserError, match=r"predict\.py"):
+        color_meter().export(tmp_path, pytorch=False)
+    assert (tmp_path / "predict.py").read_text() == "mine"
+
+
+@pytest.mark.slow
+@settings(max_examples=60, deadline=None)
+@given(
+    shape=st.tuples(st.integers(2, 60), st.integers(17, 90), st.integers(17, 90)),
+    fps=st.sampled_from([5, 12.5, 15, 23.976, 25, 29.97, 30, 50, 59.94]),
+    kept_frames=st.sampled_from(["1", "not(between(n,9,19))", "lt(n,12)+not(mod(n,2))", "mod(n+1,7)"]),
+    suffix=st.sampled_from([".mp4", ".mkv"]),
+    rate=st.sampled_from([{}, {"fps": 25}, {"fps": 15, "decimate": True}, {"fps": 30, "decimate": True}]),
+    normalize_contrast=st.booleans(),
+    views=st.sampled_from([({"spacing": "segments", "frame_offset": 2}, "six"), ({}, "six"), ({"stride": 2}, "whole")]),
+)
+def test_the_script_gives_a_network_the_clips_of_its_evaluation(
+    tmp_path_factory, shape, fps, kept_frames, suffix, rate, normalize_contrast, views
+) -> None:
+    source = tmp_path_factory.mktemp("generated") / "source.mkv"
+    path = source.with_name(f"video{suffix}")
+    write_video(frames_of(0, *shape), fps, source)
+    ffmpeg(
+        "-i", source, "-vf", f"select='{kept_frames}',scale=2*iw:2*ih", "-fps_mode", "vfr", "-pix_fmt", "yuv420p", path
+    )
+
+    sampling, protocol = views
+    frame_format = FrameFormat(short_side=64, normalize_contrast=normalize_contrast, **rate)
+    sampling = sampling | {"interpolate": frame_format.decimate}
+    model = color_meter(sampling, frame_format=frame_format, protocol=PROTOCOLS[protocol])
+    video = standalone.Video(path, frame_format)
+    requests = video_requests(model.config.protocol, model.config.sampling, video.info)
+    assert_close(np.concatenate([video.clip(request) for request in requests]), model.preprocess(path))

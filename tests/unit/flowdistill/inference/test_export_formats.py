@@ -236,7 +236,8 @@ def test_torchvision_s3d_pools_a_long_clip_like_the_trained_model(tmp_path):
 
 def test_the_default_formats_reproduce_the_model_and_their_examples_run(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    assert set(color_meter().export(".")) == {"README.md", "model.safetensors", "model.onnx", "model.pt2"}
+    formats = {"model.safetensors", "model.onnx", "model.pt2"}
+    assert set(color_meter().export(".")) == {"README.md", "predict.py", "preprocessing", *formats}
     blocks = re.findall(r"```python\n(.*?)```", Path("README.md").read_text("utf-8"), re.DOTALL)
     names = run_script("\n".join(blocks[1:]))
 

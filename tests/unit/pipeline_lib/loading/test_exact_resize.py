@@ -12,13 +12,13 @@ from torch.nn import functional
 from pipeline_lib.config.experiments import EvalConfig
 from pipeline_lib.config.training import SamplingConfig
 from pipeline_lib.loading.batches import normalize_flow
-from pipeline_lib.loading.eval_clips import first_duplicates
 from pipeline_lib.loading.jpeg import cut, decode_frames, decode_motion
 from pipeline_lib.loading.sampling import (
     NUM_UNIFORM,
     ClipRequest,
     StoredVideo,
     crop_corner,
+    first_duplicates,
     random_request,
     video_requests,
 )

@@ -15,7 +15,8 @@ from pipeline_lib.config.training import PadMode, SamplingConfig
 from pipeline_lib.loading.batches import to_model_input
 from pipeline_lib.loading.dataset import ClipReader
 from pipeline_lib.loading.index import ClipIndex, build_index, kept_fraction
-from pipeline_lib.loading.sampling import Strengths, frame_indices, latest_start, strong_starts
+from pipeline_lib.loading.sampling import frame_indices, latest_start
+from pipeline_lib.loading.strengths import Strengths, strong_starts
 from pipeline_lib.objectives.modist.views import PairedClips, StartCounts
 from pipeline_lib.utils.errors import UserError
 
