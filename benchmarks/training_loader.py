@@ -20,7 +20,6 @@ import torch
 from common import emit, log
 from torch.utils.data import DataLoader
 
-from flowdistill.flow.in_memory import JpegFlow
 from flowdistill.frames.in_memory import decode_file
 from pipeline_lib.config.data import FrameFormat, Motion
 from pipeline_lib.config.training import SamplingConfig
@@ -28,6 +27,7 @@ from pipeline_lib.loading.columns import Column
 from pipeline_lib.loading.dataset import Batch, ClipReader, TrainingClips, clip_loader
 from pipeline_lib.loading.index import ClipIndex
 from pipeline_lib.motion.base import create_method
+from pipeline_lib.motion.in_memory import JpegFlow
 from pipeline_lib.utils.platforms import keep_freed_memory
 from pipeline_lib.video.shards import Shard, ShardPart
 

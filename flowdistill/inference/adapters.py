@@ -25,8 +25,6 @@ from flowdistill.encoders.base import limited_threads
 from flowdistill.encoders.fitted_model import FusedModel
 from flowdistill.encoders.rows import Arrays, RowWriter, StoredRows, stack_rows
 from flowdistill.encoders.store import feature_attributes, find_features, observed_footage, read_timing
-from flowdistill.flow.in_memory import JpegFlow, memory_index
-from flowdistill.frames.in_memory import JpegVideo
 from flowdistill.frames.joined_files import ObservationReader
 from flowdistill.frames.reader import MAX_MISSING_FRACTION, missing_fraction, to_rgb
 from flowdistill.frames.repeats import fill_repeats
@@ -59,6 +57,7 @@ from pipeline_lib.loading.eval_clips import ProtocolClips
 from pipeline_lib.loading.index import ClipIndex
 from pipeline_lib.loading.sampling import DEFAULT_FPS, StoredVideo, clip_span, clip_stride
 from pipeline_lib.motion.base import MotionMethod, create_method
+from pipeline_lib.motion.in_memory import JpegFlow, memory_index
 from pipeline_lib.tasks.base import Forward, pooled_features, video_outputs
 from pipeline_lib.tasks.classification.task import TASK
 from pipeline_lib.tasks.flow_probe import task as flow_probe
@@ -67,6 +66,7 @@ from pipeline_lib.tasks.flow_probe.scores import PredictedFlow
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.storage import as_path
 from pipeline_lib.video.content import file_identity
+from pipeline_lib.video.in_memory import JpegVideo
 
 logger = logging.getLogger(__name__)
 

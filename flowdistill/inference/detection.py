@@ -12,7 +12,6 @@ import matplotlib as mpl
 import numpy as np
 from PIL import Image, ImageDraw, ImageFont
 
-from flowdistill.frames.in_memory import JpegVideo
 from flowdistill.inference.prediction import top_classes
 from flowdistill.inference.predictor import Predictor
 from pipeline_lib.artifacts.atomic import atomic_path
@@ -31,6 +30,7 @@ from pipeline_lib.tasks.detection.box_tables import CORNERS, read_corners, read_
 from pipeline_lib.tasks.detection.proposals import load_detector
 from pipeline_lib.tasks.detection.task import TASK, split_detections
 from pipeline_lib.utils.errors import UserError
+from pipeline_lib.video.in_memory import JpegVideo
 
 COLUMNS = ("second", "x1", "y1", "x2", "y2", "score", "rank", "class", "probability")
 PERSONS = "persons"

@@ -13,7 +13,7 @@ import numpy as np
 import torch
 
 from flowdistill.frames.durations import measure
-from flowdistill.frames.in_memory import JpegVideo, decode_file, encode_frames, probe_video, to_uint8
+from flowdistill.frames.in_memory import decode_file, encode_frames, probe_video, to_uint8
 from flowdistill.frames.sliding_windows import aspect_ratio, describe_missing
 from flowdistill.inference.adapters import Adapter, classify_windows
 from flowdistill.inference.averaging import average_members
@@ -41,6 +41,7 @@ from pipeline_lib.artifacts.checksums import digest
 from pipeline_lib.config.inference import EnsembleConfig
 from pipeline_lib.tasks.flow_probe.scores import PredictedFlow
 from pipeline_lib.utils.errors import UserError
+from pipeline_lib.video.in_memory import JpegVideo
 
 logger = logging.getLogger(__name__)
 

@@ -26,7 +26,7 @@ from typing import Any, BinaryIO, NamedTuple, TypeAlias, TypeVar
 import av
 import simplejpeg
 
-from flowdistill.frames.in_memory import Frames, JpegVideo, stored_fps, to_uint8
+from flowdistill.frames.in_memory import Frames, stored_fps, to_uint8
 from flowdistill.frames.reader import (
     MAX_MPEG_GAP_SECONDS,
     Box,
@@ -46,6 +46,7 @@ from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.platforms import find_webcam
 from pipeline_lib.utils.storage import as_path
 from pipeline_lib.video.ffmpeg import FORMATS, PROTOCOLS
+from pipeline_lib.video.in_memory import JpegVideo
 from pipeline_lib.video.timing import FrameRate, main_stream, video_streams
 
 logger = logging.getLogger(__name__)

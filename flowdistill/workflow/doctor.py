@@ -16,7 +16,6 @@ import cv2
 import numpy as np
 import torch
 
-from flowdistill.flow.in_memory import JpegFlow, memory_index
 from flowdistill.frames.in_memory import encode_frames
 from flowdistill.workflow.terminal import snakemake_command
 from pipeline_lib.config.data import Motion
@@ -26,6 +25,7 @@ from pipeline_lib.loading.dataset import ClipReader, TrainingClips
 from pipeline_lib.models.build import autocast, build_network, to_device
 from pipeline_lib.motion.base import create_method
 from pipeline_lib.motion.extract import motion_images
+from pipeline_lib.motion.in_memory import JpegFlow, memory_index
 from pipeline_lib.motion.self_test import SHIFT, check_against_cpu, check_flow, moving_texture
 from pipeline_lib.objectives.base import Outputs, TrainModule
 from pipeline_lib.objectives.distillation import DistillationObjective

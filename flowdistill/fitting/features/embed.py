@@ -14,7 +14,6 @@ import simplejpeg
 from flowdistill.encoders.base import Encoders, encoder_record, limited_threads
 from flowdistill.encoders.rows import Arrays, RowWriter
 from flowdistill.encoders.store import content_digest, feature_attributes, stored_features
-from flowdistill.frames.in_memory import JpegVideo
 from flowdistill.frames.joined_files import ObservationReader
 from flowdistill.frames.sliding_windows import Timing, per_region, read_windows
 from flowdistill.frames.views import View, resize, sample_views, tone_curve
@@ -27,6 +26,7 @@ from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.storage import StorageError, as_path
 from pipeline_lib.video.decode import DecodingError
 from pipeline_lib.video.extract_frames import extract_video
+from pipeline_lib.video.in_memory import JpegVideo
 
 PREVIEW_FRAMES = 8
 _PREVIEW_SIDE = 192

@@ -18,7 +18,6 @@ from torch.utils.data import DataLoader
 
 import flowdistill
 from flowdistill import ClipDataset, compute_flow, create_model, load_model
-from flowdistill.flow.in_memory import JpegFlow
 from flowdistill.frames.in_memory import decode_file, encode_frames
 from flowdistill.inference.video import newest
 from pipeline_lib.artifacts.layout import Layout
@@ -30,6 +29,7 @@ from pipeline_lib.loading.eval_clips import ProtocolClips
 from pipeline_lib.loading.index import build_index
 from pipeline_lib.motion.base import create_method
 from pipeline_lib.motion.extract import extract_motion
+from pipeline_lib.motion.in_memory import JpegFlow
 from pipeline_lib.tasks.base import video_outputs
 from pipeline_lib.tasks.classification.task import TASK
 from pipeline_lib.utils.errors import UserError

@@ -15,12 +15,12 @@ from tiny_backbones import tiny_backbone
 
 from flowdistill import UserError, load_model
 from flowdistill.__main__ import main
-from flowdistill.frames.in_memory import JpegVideo
 from flowdistill.frames.sliding_windows import VideoReader
 from flowdistill.inference.features import Extractor, WindowedModel, is_backbone, scan
 from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.config.data import FrameFormat
 from pipeline_lib.video.ffmpeg import ffmpeg_executable
+from pipeline_lib.video.in_memory import JpegVideo
 
 FRAMES = frames_of(1, 30, HEIGHT, WIDTH)
 

@@ -11,8 +11,7 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from flowdistill.flow.in_memory import JpegFlow, memory_index
-from flowdistill.frames.in_memory import JpegVideo, decode_file, encode_frames
+from flowdistill.frames.in_memory import decode_file, encode_frames
 from flowdistill.frames.reader import open_video
 from flowdistill.inference.video import Stream, sliding_windows
 from pipeline_lib.config.data import FrameFormat, Motion
@@ -23,8 +22,10 @@ from pipeline_lib.loading.batches import normalize_flow, to_model_input
 from pipeline_lib.loading.dataset import ClipReader
 from pipeline_lib.loading.sampling import ClipRequest, num_uniform, random_request, video_requests
 from pipeline_lib.motion.base import FramePairs, create_method
+from pipeline_lib.motion.in_memory import JpegFlow, memory_index
 from pipeline_lib.motion.quantize import Quantization
 from pipeline_lib.video.ffmpeg import ffmpeg_executable
+from pipeline_lib.video.in_memory import JpegVideo
 
 WORKFLOW = Path(__file__).parents[4] / "workflow"
 CPU = torch.device("cpu")

@@ -18,8 +18,8 @@ from small_tree import CLASSES, make_run, training_spec
 
 from flowdistill import Predictor
 from flowdistill.__main__ import main
-from flowdistill.flow.in_memory import JpegFlow, memory_index, read_video
-from flowdistill.frames.in_memory import JpegVideo, decode_file, encode_frames
+from flowdistill.flow.in_memory import read_video
+from flowdistill.frames.in_memory import decode_file, encode_frames
 from flowdistill.frames.sliding_windows import VideoReader
 from flowdistill.inference.adapters import ClipAdapter
 from flowdistill.inference.video import open_stream, sliding_windows
@@ -33,11 +33,13 @@ from pipeline_lib.manifest.build import build_manifest
 from pipeline_lib.manifest.summarize import read_findings
 from pipeline_lib.motion.base import create_method
 from pipeline_lib.motion.extract import decode_frame, extract_motion
+from pipeline_lib.motion.in_memory import JpegFlow, memory_index
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.video import probe as probing
 from pipeline_lib.video.content import read_shard_list, write_shard_list
 from pipeline_lib.video.extract_frames import extract_frames, extract_video
 from pipeline_lib.video.ffmpeg import ffmpeg_executable
+from pipeline_lib.video.in_memory import JpegVideo
 from pipeline_lib.video.probe import probe_file
 from pipeline_lib.video.shards import Shard, unstack_channels
 from pipeline_lib.video.timing import distinct_frames
