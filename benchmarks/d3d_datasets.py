@@ -22,7 +22,7 @@ from accuracy import DATASETS, FLOWDISTILL, MEDIA, listings
 from common import log, machine, markdown_table, read_results, update_page
 from scipy.special import ndtri
 
-from flowdistill.workflow.distill_config import FILE_NAME, TARGET
+from flowdistill.runs.distill_folder import FILE_NAME, TARGET
 from pipeline_lib.artifacts.atomic import write_bytes, write_json
 from pipeline_lib.artifacts.checksums import digest
 from pipeline_lib.artifacts.stage import read_sidecar
@@ -95,7 +95,7 @@ def run_fold(media: Path, dataset: str, fold: int, folder: Path, options: Sequen
         settings.append("datasets.mine.horizontal_flip=forbidden")
 
     command = [*FLOWDISTILL, "distill", write_table(table, folder), "--videos", media / dataset, "-o", folder]
-    command += ["--preset", "small", "--two-phase", *(f"--set={setting}" for setting in settings), *options]
+    command += ["--preset", "small", *(f"--set={setting}" for setting in settings), *options]
     subprocess.run(command, check=True, stdout=sys.stderr)
     return load_plan(REPOSITORY, [folder / FILE_NAME], settings=settings, requested=[TARGET])
 

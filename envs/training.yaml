@@ -14,14 +14,17 @@ dependencies:
   - annotated-doc==0.0.7
   - annotated-types==0.9.0
   - anyio==4.17.0
+  - av==18.1.1
   - click==8.5.1
   - cloudpickle==3.1.3
   - cuda-bindings==13.5.1
   - cuda-pathfinder==1.10.2
   - cuda-toolkit==13.2.2
+  - ffmpeg-python==0.2.0
   - filelock==4.7.0
   - flatbuffers==26.12.11
   - fsspec==2026.9.0
+  - future==1.0.0
   - grpcio==1.86.1
   - h11==0.16.0
   - h5py==3.16.0
@@ -30,14 +33,17 @@ dependencies:
   - httpx2==2.18.4
   - huggingface_hub==2.9.0
   - idna==3.22
+  - imageio-ffmpeg==0.8.2
   - joblib==1.6.0
   - kernels==0.19.3
+  - llvmlite==0.50.0
   - markdown-it-py==4.4.0
   - mdurl==0.1.2
   - ml_dtypes==0.7.0
   - mpmath==1.3.0
   - narwhals==2.31.0
   - networkx==3.6.1
+  - numba==0.68.1
   - numpy==2.4.6
   - nvidia-cublas==13.4.1.3
   - nvidia-cuda-cccl==13.3.5.0.6

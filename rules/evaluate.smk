@@ -94,6 +94,24 @@ use rule evaluate_run as ensemble with:
         arguments=stage_arguments("ensemble"),
 
 
+# Measure how long each network of a distillation takes from a video file to its scores.
+use rule evaluate_run as time_inference with:
+    input:
+        reads(
+            weights="experiments/{replicate}/weights.safetensors",
+            scores="evaluations/{evaluation}/scores.h5",
+            manifest="manifests/{dataset}/summary.json",
+        ),
+    output:
+        writes("timings/{target}.json"),
+    log:
+        log_file("time_inference/{target}"),
+    wildcard_constraints:
+        target=r"\w+",
+    params:
+        arguments=stage_arguments("time_inference"),
+
+
 rule write_report:
     """Write a target's report."""
     input:
@@ -103,6 +121,7 @@ rule write_report:
             scores="evaluations/{evaluation}/scores.h5",
             retrieval="evaluations/{retrieval}/retrieval.json",
             features="evaluations/{features}/features.parquet",
+            timings="timings/{timed}.json",
         ),
     output:
         writes("report/{target}.html"),

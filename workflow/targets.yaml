@@ -2,18 +2,8 @@
 # A target is a set of experiments that are trained, evaluated and reported together. The Snakefile defines a rule for
 # each target. The papers' tables in workflow/tables are targets too.
 demo:
-  description: Motion distillation with few labels and misleading backgrounds
-  # These are the experiments of distill_shapes, whose settings are in presets/distillations.yaml.
-  experiments:
-    - distill_shapes_teacher
-    - distill_shapes_baseline
-    - distill_shapes_d3d
-    - distill_shapes_two_phase
-    - distill_shapes_two_stream
-  compare:
-    - [distill_shapes_d3d, distill_shapes_baseline]
-    - [distill_shapes_two_phase, distill_shapes_baseline]
-    - [distill_shapes_two_stream, distill_shapes_baseline]
+  description: A demo on synthetic videos, which is designed to favor distillation
+  distillation: shapes    # Its settings are in presets/distillations.yaml.
   notes:
     - The videos are synthetic and show 8 motions. The background color gives away the class in training, but not in validation.
     - This task is an illustration. It is designed to favor the students, which also see five times as many videos as the baseline.

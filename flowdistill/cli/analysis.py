@@ -16,22 +16,28 @@ from pipeline_lib.utils.errors import UserError, nearest
 analyze = common.App(name="analyze", help="Compare or export predictions, and evaluate learned features.")
 visualize = common.App(name="visualize", help="Render optical flow, Grad-CAM, weights and report plots.")
 
-Scores = Annotated[Path, Argument(help="The scores.h5 file of an evaluation or an ensemble.")]
+Scores = Annotated[Path, Argument(help="A scores.h5 file, or a model of `distill`, such as d3d/baseline.")]
 Video = Annotated[Path, Argument(help="Video file.")]
 PlotOutput = Annotated[Path, common.output_option("Image to write (.png, .svg).")]
 ClipOutput = Annotated[Path, common.output_option("Image (.png, .svg) or video (.mp4) to write.")]
 NumColumns = Annotated[int | None, Option(min=1, help="How many time steps an image shows.", show_default="6")]
 
 
-def _check_scores(path: Path) -> None:
-    """Reject a file that is not a scores file, which the reader would otherwise report as corrupt."""
+def _find_scores(path: Path) -> Path:
+    """Return the scores that an argument names. Reject any other file, which the reader would report as corrupt."""
+    from flowdistill.runs.distill_folder import DistillFolder
     from pipeline_lib.artifacts.provenance import read_record
+
+    folder = DistillFolder.find(path)
+    if folder is not None:
+        return folder.scores()
 
     provenance = read_record(path) if path.suffix == ".h5" else {}
     if path.exists() and provenance is not None and "task" not in (provenance.get("parameters") or {}):
         sibling = (path if path.is_dir() else path.parent) / SCORES
         hint = f"Did you mean {sibling}?" if sibling.is_file() else f"Pass the {SCORES} of an evaluation or ensemble."
         raise UserError(f"{path} holds no predictions. {hint}")
+    return path
 
 
 @analyze.command()
@@ -45,8 +51,8 @@ def compare(
     from pipeline_lib.report.results import load_presentation
     from pipeline_lib.tasks.files import task_of
 
-    _check_scores(first)
-    _check_scores(second)
+    first = _find_scores(first)
+    second = _find_scores(second)
     task = task_of(first)
     other_task = task_of(second)
     if task != other_task:
@@ -75,7 +81,7 @@ def export_predictions(
     common.reject_options(f"--format {file_format}", actions=file_format != "ava" and actions)
     if output.suffix == ".json":
         raise UserError(f"--output {output}: predictions are not written as JSON. Use .csv.")
-    _check_scores(scores)
+    scores = _find_scores(scores)
     common.check_output(output, inputs=[scores])
     # AVA's script ranks every class of every box, and counts an omitted class as a miss.
     top = top or (sys.maxsize if file_format == "ava" else 5)
@@ -308,7 +314,7 @@ def weights(
     options: common.WeightsOptions,
 ) -> None:
     """Plot the distribution of a model's convolution weights per temporal offset."""
-    from flowdistill.inference.load import find_imported, find_weights
+    from flowdistill.inference.load import find_imported, find_weights, locate_run
     from pipeline_lib.report.plots.representations import QUANTILES, read_layers, select_layers, weights_figure
     from pipeline_lib.report.plotting import save_figure
     from pipeline_lib.utils.text import text_table
@@ -319,7 +325,7 @@ def weights(
     elif model.startswith("imported/"):
         path = find_imported(Layout(options.root), model)
     else:
-        path = find_weights(Layout(options.root), model, options.split, options.seed)
+        path = find_weights(*locate_run(model, **vars(options)))
     layers = read_layers(path)
     save_figure(output, weights_figure(model, select_layers(layers, layer)))
     rows = []
@@ -348,6 +354,7 @@ def plot(
     if name not in PLOTS:
         raise UserError(f"There is no plot `{name}`. {nearest(name, PLOTS)}")
     common.check_output(output, (".png", ".svg"))
+    target = config.resolve(target)
     target = config.plan.report_name(target)
     figures = PLOTS[name].draw(collect(config.plan.report(target), config.layout.root))
     if not figures:

@@ -48,9 +48,9 @@ OtherRoot = Annotated[
 ]
 
 Target = Annotated[
-    str, Argument(help="A target, a paper table such as d3d_table2, an experiment, or `report` for `select`.")
+    str, Argument(help="A target, a folder of `distill`, a paper table, an experiment, or `report` for `select`.")
 ]
-Experiment = Annotated[str, Option(help="Name of the experiment.")]
+Experiment = Annotated[str, Option(help="An experiment, or a model in a folder of `distill`, such as d3d/baseline.")]
 Protocol = Annotated[str | None, Option(help="Evaluation protocol.", show_default="the experiment's")]
 
 Root = Annotated[Path, Option(help="The output folder of the workflow.")]
@@ -119,6 +119,18 @@ class ConfigOptions:
         _remember_options(self.project, self.configfiles or (), self.settings or ())
         return load_plan(self.project, self.configfiles or (), settings=self.settings or ())
 
+    def resolve(self, name: str) -> str:
+        """Return the workflow's name for a target. If it is a folder of ``distill``, select its configuration too."""
+        from flowdistill.runs.distill_folder import DistillFolder
+
+        folder = DistillFolder.find(name)
+        if folder is None:
+            return name
+        reject_options("a folder of `distill`", project=self.project, root=getattr(self, "root", None))
+        folder.remember(self.configfiles or (), self.settings or ())
+        self.plan = folder.plan(self.configfiles or (), self.settings or ())
+        return folder.target()
+
 
 @dataclass(kw_only=True)
 class ResultOptions(ConfigOptions):
@@ -159,6 +171,17 @@ class ReplicateOptions(ResultOptions):
     output: Annotated[Path | None, output_option("Where to write, instead of the run's folder.")] = None
     num_workers: Annotated[int | None, Option(min=0, help="Data loader processes. Does not affect the result.")] = None
 
+    def __post_init__(self) -> None:
+        from flowdistill.runs.distill_folder import DistillFolder
+
+        folder = DistillFolder.find(self.experiment)
+        if folder is not None:
+            reject_options("a folder of `distill`", project=self.project, root=self.root)
+            folder.approved_plugins()
+            self.experiment = folder.experiment()
+            self.configfiles = [folder.config_file, *(self.configfiles or ())]
+            self.root = folder.layout.root
+
     @property
     def replicate(self) -> "Replicate":
         """The selected replicate."""
@@ -180,8 +203,8 @@ class WeightsOptions:
     """Options that locate a trained experiment's weights."""
 
     root: Root = DEFAULT_ROOT
-    split: Annotated[int, Option(help="Which dataset split of the experiment to load.")] = 1
-    seed: Annotated[int, Option(help="Which seed of the experiment to load.")] = 0
+    split: Annotated[int | None, Option(help="Which split or fold of the model to load.", show_default="1")] = None
+    seed: Annotated[int | None, Option(help="Which seed of the model to load.", show_default="0")] = None
 
 
 @dataclass(kw_only=True)

@@ -3,23 +3,33 @@
 import logging
 import tempfile
 from pathlib import Path
-from typing import Annotated, Any, Literal
+from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 from typer import Argument, Context, Option
 
 from flowdistill.cli import common, workflow
 from pipeline_lib.utils.errors import UserError
 
+if TYPE_CHECKING:
+    from flowdistill.runs.distill_folder import DistillFolder
+    from pipeline_lib.orchestration.plan import Plan
+
 logger = logging.getLogger(__name__)
+
+_ONE_RUN_KEYS = ("trial", "time_limit_minutes", "after_code_edit")
+"""The settings that describe one call instead of the experiment, and are therefore not saved."""
 
 
 def distill(
     context: Context,
     source: Annotated[
         Path,
-        Argument(metavar="VIDEOS", help="A folder with one subfolder per class, or a CSV with `path` and `label`."),
+        Argument(
+            metavar="VIDEOS",
+            help="A folder of class folders, a CSV with `path` and `label`, or an earlier output folder.",
+        ),
     ],
-    output: Annotated[Path, common.output_option("The folder for the configuration and the results.")],
+    output: Annotated[Path | None, common.output_option("The folder for the configuration and the results.")] = None,
     videos: Annotated[
         Path | None, Option(metavar="FOLDER", help="The folder of a table's videos.", show_default="the table's")
     ] = None,
@@ -34,69 +44,206 @@ def distill(
         str | None,
         Option(help="A checkpoint file, a name from `weights list`, or `random`.", show_default="the preset's"),
     ] = None,
+    epochs: Annotated[
+        int | None, Option(min=1, help="The number of epochs of the baseline.", show_default="the preset's")
+    ] = None,
+    lr: Annotated[float | None, Option(help="The learning rate of the baseline.", show_default="the preset's")] = None,
+    batch_size: Annotated[
+        int | None, Option(min=2, help="The number of clips per optimizer step.", show_default="the preset's")
+    ] = None,
+    folds: Annotated[
+        int | None, Option(min=1, help="Cross-validate with this many folds. 1 uses a single split.", show_default="1")
+    ] = None,
+    device: Annotated[
+        Literal["auto", "cpu", "cuda"] | None, Option(help="The device to train on.", show_default="auto")
+    ] = None,
     distill_weight: Annotated[
         str | None,
         Option(
             metavar="λ,…",
-            help="The weight of the distillation loss. A list such as 1,10 trains several.",
+            help="The weight of D3D's loss. A list such as 1,10 trains several.",
             show_default="1",
         ),
     ] = None,
     seeds: Annotated[
         str | None, Option(metavar="SEED,…", help="Train every model once for each seed.", show_default="0")
     ] = None,
-    two_phase: Annotated[
+    controls: Annotated[
         bool | None,
-        Option("--two-phase/--no-two-phase", help="Also train a student by two-phase distillation.", show_default="no"),
+        Option(
+            "--controls/--no-controls",
+            help="Also train the student without flow, for the same compute.",
+            show_default="no",
+        ),
     ] = None,
 ) -> int:
-    """Train a flow teacher, an RGB baseline and a D3D student, and compare them.
+    """Distill optical flow into a student that needs only RGB, and compare it with its baselines.
 
-    This writes OUTPUT/distill.yaml and runs its target with Snakemake.
-    If the file exists, your edits are kept, and only the options that you pass are changed.
+    Afterwards, pass the output folder to `predict`, `export`, `results` or `status`.
+    The options, including --set KEY=VALUE and --configfile FILE, are saved in OUTPUT/distill.yaml, which you can edit.
     Finished work is reused, so the same command also resumes an interrupted run.
 
-    Other options are passed on to `flowdistill run`, such as --dry-run, --cores N, --profile slurm and --set KEY=VALUE.
+    You can add the options of `flowdistill run`, such as --dry-run, --cores N and --profile slurm.
     """
-    from flowdistill.workflow.distill_config import DATASET, FILE_NAME, TARGET, updated_config, write_config
-    from pipeline_lib.config.experiments import is_checkpoint_file
+    from flowdistill.runs.distill_folder import DATASET, FILE_NAME, DistillFolder
+    from flowdistill.workflow.distill_config import updated_config
+    from flowdistill.workflow.terminal import check_snakemake_options
     from pipeline_lib.datasets.annotation_files import read_listing
     from pipeline_lib.datasets.schema import TEST
-    from pipeline_lib.orchestration.plan import load_plan
+    from pipeline_lib.orchestration.load_config import nested
 
     if context.args and not context.args[0].startswith("-"):
         raise UserError(f"Unexpected argument `{context.args[0]}`. Separate several values with commas, as in 1,10.")
-    if init_from is not None and is_checkpoint_file(init_from):
-        init_from = str(Path(init_from).expanduser().absolute())
-    options = {
-        "preset": preset,
-        "model": model and {"name": model},
-        "init_from": init_from,
-        "distill_weight": _numbers("--distill-weight", distill_weight, float),
-        "seeds": _numbers("--seeds", seeds, int),
-        "two_phase": two_phase,
-    }
-    settings = {key: value for key, value in options.items() if value is not None}
-    text = updated_config(output, source, videos, settings)
+    changes, one_run_settings, forwarded = _split_options(context.args)
+    check_snakemake_options(forwarded, "distill", [name for option in context.command.params for name in option.opts])
 
-    # A mistaken option must not stay in the file, where it would make the next command fail too.
-    on_cluster = any(word.startswith("--profile") for word in context.args)
+    is_earlier_output = (source / FILE_NAME).is_file()
+    if is_earlier_output and output is not None and output.resolve() != source.resolve():
+        raise UserError(f"{source} is already an output folder. Leave out --output, or copy the folder first.")
+    if not is_earlier_output and output is None:
+        raise UserError(f"{source} is not an earlier output folder, so name a new one, as in --output d3d.")
+    folder = DistillFolder(output or source)
+    common.check_output(folder.config_file)
+    new_source = None if is_earlier_output else source
+
+    section = f"distillations.{DATASET}"
+    options = {
+        f"{section}.preset": preset,
+        f"{section}.model.name": model,
+        f"{section}.init_from": init_from,
+        f"{section}.overrides.epochs": epochs,
+        f"{section}.overrides.schedule.lr": lr,
+        f"{section}.overrides.global_batch_size": batch_size,
+        f"{section}.distill_weight": _numbers("--distill-weight", distill_weight, float),
+        f"{section}.seeds": _numbers("--seeds", seeds, int),
+        f"{section}.controls": controls,
+        f"datasets.{DATASET}.num_splits": folds,
+        "hardware.device": device,
+    }
+    changes += [nested(key.split("."), value) for key, value in options.items() if value is not None]
+    text = updated_config(folder, new_source, videos, changes)
+
+    on_cluster = any(word.startswith("--profile") for word in forwarded)
+    plan = _validated_plan(folder, text, on_cluster)
+    if init_from is not None:
+        _check_checkpoint(plan)
+    listing = read_listing(plan.configuration.datasets[DATASET])
+    has_test_subset = any(TEST in video.subsets for video in listing.videos)
+    if has_test_subset and ("distillations", DATASET, "subset") not in plan.sources.origins:
+        text = updated_config(folder, new_source, videos, [*changes, {"distillations": {DATASET: {"subset": TEST}}}])
+
+    if folder.config_file.exists():
+        without_options = updated_config(folder, None, None)
+    else:
+        without_options = updated_config(folder, source, videos)
+    return _run(DistillFolder(folder.path), text, without_options, one_run_settings, forwarded)
+
+
+def _split_options(words: list[str]) -> tuple[list[dict[str, Any]], list[str], list[str]]:
+    """Return the nested values to save, the settings for this call only, and the options for Snakemake."""
+    from flowdistill.runs.distill_folder import DATASET
+    from pipeline_lib.config.data import DatasetConfig
+    from pipeline_lib.config.distillations import DistillConfig
+    from pipeline_lib.config.merge import read_yaml
+    from pipeline_lib.config.root import Config
+    from pipeline_lib.config.training import Recipe, Schedule
+    from pipeline_lib.orchestration.load_config import parse_setting, split_setting
+
+    configfiles, settings, forwarded = workflow.folder_options(words)
+    sections = {
+        f"distillations.{DATASET}": DistillConfig.model_fields,
+        f"distillations.{DATASET}.overrides": Recipe.model_fields,
+        f"distillations.{DATASET}.overrides.schedule": Schedule.model_fields,
+        f"datasets.{DATASET}": DatasetConfig.model_fields,
+    }
+
+    changes = list(map(read_yaml, configfiles))
+    one_run_settings = []
+    for setting in settings:
+        (key, *_), _ = split_setting(setting)
+        for section, keys in sections.items():
+            if key in keys and key not in Config.model_fields:
+                raise UserError(f"--set {setting}: `{key}` is not a top-level key. Use --set {section}.{setting}.")
+        if key in _ONE_RUN_KEYS:
+            logger.info(f"{setting} applies only to this run, and is not saved.")
+            one_run_settings.append(setting)
+        else:
+            changes.append(parse_setting(setting, {}))
+    return changes, one_run_settings, forwarded
+
+
+def _validated_plan(folder: "DistillFolder", text: str, on_cluster: bool) -> "Plan":
+    """Plan a configuration that has not been saved yet."""
+    from flowdistill.runs.distill_folder import TARGET, DistillFolder
+    from flowdistill.runs.trust import trust_own_plugin
+    from pipeline_lib.orchestration.load_config import library_project
+    from pipeline_lib.orchestration.plan import load_plan
+
     with tempfile.TemporaryDirectory() as scratch:
-        draft = write_config(Path(scratch), text)
+        draft = DistillFolder(Path(scratch))
+        draft.config_file.write_text(text, encoding="utf-8")
         try:
-            plan = load_plan(None, [draft], requested=[TARGET], on_gpu_cluster=on_cluster)
+            plan = load_plan(library_project(), [draft.config_file], requested=[TARGET], on_gpu_cluster=on_cluster)
             plan.datasets_behind(TARGET)
         except UserError as error:
-            raise UserError(str(error).replace(str(draft), str(output / FILE_NAME))) from None
+            raise UserError(str(error).replace(str(draft.config_file), str(folder.config_file))) from None
 
-    if ("distillations", DATASET, "subset") not in plan.sources.origins:
-        listing = read_listing(plan.configuration.datasets[DATASET])
-        if any(TEST in video.subsets for video in listing.videos):
-            text = updated_config(output, source, videos, settings | {"subset": TEST})
+    # Training runs the configuration's code, so the commands that use its models may run that code too.
+    for source in plan.configuration.plugins:
+        trust_own_plugin(folder.path, source)
+    return plan
 
-    path = write_config(output, text)
-    logger.info(f"The configuration is in {path}.")
-    return workflow.run(context, TARGET, ["--configfile", str(path.absolute()), *context.args])
+
+def _check_checkpoint(plan: "Plan") -> None:
+    """Raise ``UserError`` if a checkpoint file does not fit the preset's network, which the user has not chosen."""
+    from flowdistill.runs.distill_folder import DATASET
+
+    settings = plan.configuration.distillations[DATASET]
+    baseline = plan.replicate(settings.models(DATASET)["baseline"])
+    for start in baseline.imported_starts:
+        if start.file is None or settings.model is not None or plan.layout.start(start.name).is_file():
+            continue
+        from pipeline_lib.models.pretrained.importer import convert_file, read_checkpoint
+
+        # An unreadable file has an error of its own.
+        read_checkpoint(start.file)
+        try:
+            convert_file(start.file, baseline.named_model)
+        except UserError:
+            presets = plan.configuration.distill_presets
+            others = [f"--preset {name} for {presets[name].model.name}" for name in presets if name != settings.preset]
+            raise UserError(
+                f"--init-from {start.file} does not fit {baseline.named_model.name}, which is the network of the "
+                f"preset `{settings.preset}`. Add {', '.join(others)}, or name the checkpoint's network with --model."
+            ) from None
+
+
+def _run(folder: "DistillFolder", text: str, without_options: str, settings: list[str], forwarded: list[str]) -> int:
+    """Save the configuration and run it. If the workflow refuses it before any training, take the options back."""
+    from flowdistill.workflow.distill_config import write_config
+
+    def trainings() -> set[tuple[Path, int]]:
+        # A trial has an output root of its own.
+        statuses = folder.path.glob("output*/.jobs/experiments/*/*/*/status.json")
+        return {(path, path.stat().st_mtime_ns) for path in statuses}
+
+    earlier_trainings = trainings()
+    write_config(folder.config_file, text)
+    logger.info(f"The configuration is in {folder.config_file}.")
+    has_failed = False
+    try:
+        status = workflow.run_folder(folder, [], settings, forwarded)
+        has_failed = status == 1
+        return status
+    except UserError:
+        has_failed = True
+        raise
+    finally:
+        if has_failed and text != without_options and trainings() <= earlier_trainings:
+            write_config(folder.config_file, without_options)
+            if not earlier_trainings:
+                folder.layout.presets().unlink(missing_ok=True)
+            logger.info("No training has started, so the options of this command were not saved.")
 
 
 def _numbers(option: str, text: str | None, kind: type[int | float]) -> list[Any] | None:

@@ -6,7 +6,7 @@ from collections import Counter
 from contextlib import nullcontext
 from dataclasses import asdict
 from pathlib import Path
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated
 
 from typer import Argument, Option
 
@@ -14,6 +14,9 @@ from flowdistill.cli import common
 from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.utils.cpu import cores
 from pipeline_lib.utils.errors import UserError, first_few, nearest
+
+if TYPE_CHECKING:
+    from pipeline_lib.orchestration.plan import Plan
 
 data = common.App(name="data", help="Download a dataset, or check which of its videos are usable.")
 
@@ -44,16 +47,20 @@ def download(
 @data.command()
 def check(
     folder: Annotated[
-        Path, Argument(help="The output folder of `fit`, or a manifest folder such as output/manifests/kinetics400.")
+        Path, Argument(help="A folder of `distill` or `fit`, or a manifest such as output/manifests/kinetics400.")
     ],
     reason: Annotated[str | None, Option(help="List every video rejected for this reason, such as truncated.")] = None,
     limit: Annotated[int, Option(help="How many example videos to show for each reason.")] = 3,
 ) -> None:
     """Print how many of a dataset's videos are usable, and why the others are not."""
+    from flowdistill.runs.distill_folder import DATASET, DistillFolder
     from flowdistill.runs.spec import run_layout
     from pipeline_lib.manifest.summarize import check_table
 
-    if run_layout(folder):
+    distilled = DistillFolder.find(folder)
+    if distilled is not None:
+        folder = distilled.layout.manifest_folder(DATASET)
+    elif run_layout(folder):
         from flowdistill.api.runs import open_run
 
         folder = open_run(folder).manifest
@@ -61,30 +68,38 @@ def check(
 
 
 def verify(
-    folder: Annotated[Path, Argument(help="The output root or a folder in it.")] = common.DEFAULT_ROOT,
+    folder: Annotated[
+        Path, Argument(help="The output root, a folder in it, or a folder of `distill`.")
+    ] = common.DEFAULT_ROOT,
     threads: common.Threads = None,
 ) -> int:
     """Verify the checksums of stored results.
 
     The exit status is 1 if a file is corrupt or missing.
     """
+    from flowdistill.runs.distill_folder import DistillFolder
     from flowdistill.workflow.verify import verify
 
-    result = verify(folder, threads or cores())
+    distilled = DistillFolder.find(folder)
+    result = verify(distilled.layout.root if distilled else folder, threads or cores())
     print("\n".join(result.lines()))
     return 0 if result.is_sound else 1
 
 
 def provenance(
-    path: Annotated[Path, Argument(help="A result file, such as metrics.json, weights, a shard or a report.")],
+    path: Annotated[Path, Argument(help="A result file, such as weights or a report, or a folder of `distill`.")],
     as_json: common.AsJson = False,
 ) -> int:
     """Show which code, settings and inputs produced a result.
 
     The exit status is 1 if one of the inputs has changed since then.
     """
+    from flowdistill.runs.distill_folder import DistillFolder
     from flowdistill.workflow.verify import chain_of
 
+    folder = DistillFolder.find(path)
+    if folder is not None:
+        path = folder.scores()
     chain = chain_of(path)
     print(json.dumps(asdict(chain), ensure_ascii=False) if as_json else "\n".join(chain.lines()))
     return 1 if any("changed since" in problem for problem in chain.problems()) else 0
@@ -113,7 +128,7 @@ def schema(
 
 
 def gc(
-    run: Annotated[Path | None, Argument(help="An output folder of `fit`. Its saved models are kept.")] = None,
+    run: Annotated[Path | None, Argument(help="A folder of `distill`, or of `fit`, whose models are kept.")] = None,
     keep: Annotated[
         list[Path] | None, Option(help="Also keep the results of this config file. Can be repeated.")
     ] = None,
@@ -129,8 +144,13 @@ def gc(
     Without --yes, the files are only listed. Anything that an active run uses is kept.
     Files that a link leads to outside the output folder are never deleted.
     """
-    if run is None:
-        _collect_garbage(config, keep, intermediates, yes)
+    from flowdistill.runs.distill_folder import FILE_NAME
+
+    is_distilled = run is not None and (run / FILE_NAME).is_file()
+    if is_distilled:
+        config.resolve(str(run))
+    if run is None or is_distilled:
+        _collect_garbage(config.plan, is_distilled or bool(config.configfiles), keep, intermediates, yes)
         return
     common.reject_options(
         "a run of `fit`", keep=keep, intermediates=intermediates, configfile=config.configfiles, set=config.settings
@@ -147,7 +167,9 @@ def _collect_run_garbage(run: Path, yes: bool) -> None:
         _remove(dict.fromkeys(_inside(spec.run, unused_files(spec)), spec.layout.feature_store()), yes)
 
 
-def _collect_garbage(config: common.ConfigOptions, keep: list[Path] | None, intermediates: bool, yes: bool) -> None:
+def _collect_garbage(
+    plan: "Plan", has_own_config: bool, keep: list[Path] | None, intermediates: bool, yes: bool
+) -> None:
     from pipeline_lib.artifacts import ledger
     from pipeline_lib.artifacts.locks import artifact_lock
     from pipeline_lib.orchestration.plan import load_plan
@@ -155,7 +177,6 @@ def _collect_garbage(config: common.ConfigOptions, keep: list[Path] | None, inte
     from pipeline_lib.orchestration.runtime.invocations import paths_in_use
 
     common.reject_options("--intermediates", keep=intermediates and keep)
-    plan = config.plan
     root = plan.layout.root
     if not (root / ".jobs").is_dir():
         raise UserError(f"{root} holds no results of the workflow. Run this where you ran Snakemake, with its config.")
@@ -163,10 +184,10 @@ def _collect_garbage(config: common.ConfigOptions, keep: list[Path] | None, inte
     if intermediates:
         paths = sorted(path for folder in ("frames", "motion") for path in root.glob(f"{folder}/*"))
     else:
-        plans = [plan, *(load_plan(config.project, [path], {"output": str(root)}) for path in keep or ())]
+        plans = [plan, *(load_plan(plan.base.parent, [path], {"output": str(root)}) for path in keep or ())]
         paths = list(unreferenced(plan.layout, [Reruns(plan) for plan in plans]))
         unknown = [path for path in paths if ledger.VERSIONS not in path.parts]
-        if unknown and not config.configfiles:
+        if unknown and not has_own_config:
             # One forgotten option must not delete everything that the user's own config file describes.
             paths = [path for path in paths if path not in unknown]
             print(

@@ -56,7 +56,7 @@ def evaluate(options: common.ReplicateOptions, protocol: common.Protocol = None)
 
 
 def export(
-    model: Annotated[str, Argument(help="The output folder of `fit`, a trained experiment, or a .safetensors file.")],
+    model: Annotated[str, Argument(help="A folder of `distill` or `fit`, an experiment, or a .safetensors file.")],
     output: Annotated[
         Path | None, common.output_option("The export folder. The default is RUN/export, or a folder in ROOT/exports.")
     ] = None,
@@ -75,15 +75,24 @@ def export(
     backbone: common.Backbone = None,
 ) -> None:
     """Export a model and its model card for use without flowdistill."""
+    from flowdistill.inference.load import locate_run
+    from flowdistill.runs.distill_folder import DistillFolder
     from flowdistill.runs.spec import find_model
     from flowdistill.runs.trust import check_links
 
     predictor = common.ModelOptions(**vars(options), device="cpu", plugins=plugins, backbone=backbone).load(model)
     path = Path(model)
+    folder = DistillFolder.find(model)
+    if output is None and folder is not None:
+        # Each model and run gets a folder of its own, so that one export does not replace another.
+        choices = [f"{key}{value}" for key, value in vars(options).items() if isinstance(value, int)]
+        output = folder.path / "_".join(filter(None, ["export", folder.part, *choices]))
+        check_links(output.parent, [output.name])
     if output is None and (path.is_file() or find_model(path)):
         output = (path.parent if path.is_file() else path) / "export"
         check_links(output.parent, [output.name])
-    output = output or Layout(options.root).export(model, options.split, options.seed)
+    layout, name, split, seed = locate_run(model, **vars(options))
+    output = output or layout.export(name, split, seed)
     names = predictor.export(output, onnx=onnx, pytorch=pytorch)
     print(f"Wrote {', '.join(names)} to {output}. README.md explains how to run the model.")
 

@@ -341,7 +341,7 @@ def _detect(predictor: "Predictor", video: Path, boxes: str, output: Path | None
 
 def features(
     model: Annotated[
-        str, Argument(help="The output folder of `fit`, a trained or pretrained model, or a Hub backbone.")
+        str, Argument(help="A folder of `distill` or `fit`, a trained or pretrained model, or a Hub backbone.")
     ],
     videos: Annotated[list[str], Argument(help="Files, folders, globs, s3:// URLs or .txt lists.")],
     output: Annotated[

@@ -10,7 +10,7 @@ from pipeline_lib.utils.errors import UserError, first_few
 
 
 def trust(
-    run: Annotated[Path, typer.Argument(help="An output folder of `fit`.")],
+    run: Annotated[Path, typer.Argument(help="An output folder of `fit` or `distill`.")],
     yes: Annotated[bool, typer.Option("--yes", help="Approve the listed items without asking.")] = False,
 ) -> None:
     """Allow a run from somebody else to execute its plug-ins and to change files outside its folder.
@@ -18,13 +18,16 @@ def trust(
     The command lists what the run asks for. An approval applies only on this machine, and ends if the code changes.
     """
     from flowdistill.runs import trust as permissions
+    from flowdistill.runs.distill_folder import DistillFolder
     from flowdistill.runs.options import FitOptions, parse_options
     from flowdistill.runs.spec import is_run
 
     if not run.is_dir():
         raise UserError(f"{run} is not a folder.")
     options = parse_options(run) if is_run(run) else FitOptions(labels="")
-    plugins = [source for source in options.available_plugins if not permissions.may_import(source)]
+    distilled = DistillFolder.find(run)
+    sources = distilled.plugins if distilled else options.available_plugins
+    plugins = [source for source in sources if not permissions.may_import(source)]
     files = [path for path in (options.sheet, options.regions) if path and not permissions.may_edit(run, path)]
     links = permissions.untrusted_links(run)
     if not (plugins or files or links):

@@ -3,9 +3,10 @@
 import logging
 import os
 import shlex
+from contextlib import chdir
 from dataclasses import asdict
 from pathlib import Path
-from typing import Annotated, Literal
+from typing import TYPE_CHECKING, Annotated, Literal
 
 from typer import Argument, Context, Option
 
@@ -13,13 +14,19 @@ from flowdistill.cli import common
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.suggestions import suggest
 
+if TYPE_CHECKING:
+    from flowdistill.runs.distill_folder import DistillFolder
+
 logger = logging.getLogger(__name__)
 
 
 def run(
     context: Context,
     target: Annotated[
-        str, Argument(help="What to build: a target (demo), one stage (demo/flow), an experiment or a result file.")
+        str,
+        Argument(
+            help="A target (demo), one stage (demo/flow), an experiment, a result file, or a folder of `distill`."
+        ),
     ],
     options: Annotated[
         list[str] | None, Argument(help="Options for the workflow and for Snakemake. Put them after TARGET.")
@@ -39,7 +46,8 @@ def run(
     --forcerun RULE    Recompute a stage even if it is up to date.
     --touch            Keep the results after a code edit that does not affect them.
     """
-    from flowdistill.workflow.terminal import run_workflow
+    from flowdistill.runs.distill_folder import DistillFolder
+    from flowdistill.workflow.terminal import check_snakemake_options, run_workflow
     from pipeline_lib.orchestration.load_config import find_project
     from pipeline_lib.orchestration.plan import load_plan
     from pipeline_lib.orchestration.runtime.flags import (
@@ -56,6 +64,11 @@ def run(
         raise UserError(f"`run` takes one target, but got `{target}` and `{options[0]}`.")
 
     parsed, changes, forwarded = split_config_options(options or [])
+    check_snakemake_options(forwarded, "run")
+    folder = DistillFolder.find(target)
+    if folder is not None:
+        return run_folder(folder, *folder_options(options or []))
+
     files = [path.absolute() if parsed.directory else path for path in parsed.configfile]
     project = find_project().absolute()
     if parsed.directory:
@@ -82,12 +95,53 @@ def run(
     target = plan.selected if target == "report" else target
     flags = read_flags(["snakemake", *forwarded])
     if status == 0 and target in plan.report_names and flags.runs_jobs and not flags.is_partial:
-        from pipeline_lib.report.terminal import results_summary
+        from pipeline_lib.report.terminal import final_summary
 
         if plan.sources.chosen_presets:
             # The workflow may have chosen another preset for a cluster, and has stored it in the output folder.
             plan = load_plan(project, files, changes, requested=[target])
-        print(f"\n{results_summary(plan.report(target), plan.layout)}")
+        print(f"\n{final_summary(plan.report(target), plan.layout)}")
+    return status
+
+
+def folder_options(words: list[str]) -> tuple[list[Path], list[str], list[str]]:
+    """Split the options of a run in a folder of ``distill`` into config files, settings and options for Snakemake."""
+    from pipeline_lib.orchestration.load_config import of_snakemake
+    from pipeline_lib.orchestration.runtime.flags import combine_list_options, split_config_options
+
+    parsed, changes, forwarded = split_config_options(words)
+    common.reject_options("a folder of `distill`, which is the working folder of its jobs", directory=parsed.directory)
+    values, settings = of_snakemake(changes)
+    return parsed.configfile, [*map("=".join, values.items()), *settings], combine_list_options(forwarded)
+
+
+def run_folder(folder: "DistillFolder", configfiles: list[Path], settings: list[str], options: list[str]) -> int:
+    """Run the workflow inside a folder of ``distill``, print its summary, and return the exit status."""
+    from flowdistill.workflow.terminal import run_workflow, with_absolute_profile
+    from pipeline_lib.orchestration.load_config import library_project
+    from pipeline_lib.orchestration.runtime.flags import read_flags
+
+    folder.remember(configfiles, settings)
+    plan = folder.plan(configfiles, settings)
+    target = folder.target()
+
+    options = with_absolute_profile(library_project(), options)
+    flags = read_flags(["snakemake", *options])
+    files = [str(path.absolute()) for path in (folder.config_file, *configfiles)]
+    options += ["--configfile", *files, "--config", f"output={folder.layout.root}"]
+    if settings:
+        options.append(f"set={' '.join(settings)}")
+    # Snakemake keeps its own state in the working folder.
+    with chdir(folder.path):
+        status = run_workflow(library_project(), [target], options)
+
+    if status == 0 and target in plan.report_names and flags.runs_jobs and not flags.is_partial:
+        from pipeline_lib.report.terminal import final_summary
+
+        # The workflow may have chosen another preset for a cluster.
+        plan = folder.plan(configfiles, settings)
+        videos = folder.list_held_out_videos(plan) if not folder.part and plan.layout == folder.layout else None
+        print(f"\n{final_summary(plan.report(target), plan.layout, videos)}")
     return status
 
 
@@ -95,7 +149,7 @@ def status(
     target: Annotated[
         str | None,
         Argument(
-            help="A target, one stage (demo/flow), an experiment, a result file, or download.",
+            help="A target, one stage (demo/flow), an experiment, a result file, a folder of `distill`, or download.",
             show_default="the latest run",
         ),
     ] = None,
@@ -120,6 +174,7 @@ def status(
         workflow_status,
     )
 
+    target = target and config.resolve(target)
     layout = config.layout
     record = None if target else latest_workflow(layout)
     if record is None:
@@ -163,6 +218,7 @@ def estimate(
     from pipeline_lib.utils.text import text_table
 
     common.reject_options("--profile", cores=profile and cores)
+    target = config.resolve(target)
     plan = config.plan
     hardware = plan.configuration.hardware
     target = plan.report_name(target)
@@ -263,6 +319,7 @@ def results(
     from pipeline_lib.report.export import SUFFIXES, results_file
     from pipeline_lib.report.terminal import results_summary
 
+    target = config.resolve(target)
     target = config.plan.report_name(target)
     warning = stale_warning(config.plan_of_results, target)
     if output is None:

@@ -2,6 +2,7 @@
 
 from pathlib import Path
 
+from flowdistill.runs.distill_folder import DistillFolder
 from flowdistill.runs.spec import find_model
 from pipeline_lib.artifacts.checksums import cached_file_digest, digest
 from pipeline_lib.artifacts.fingerprint import PLUGIN_PREFIX, plugin_hashes
@@ -31,6 +32,13 @@ def _find_weights(name: str) -> Path | None:
         return path
     if (path / "config.json").is_file():
         return None
+
+    folder = DistillFolder.find(path)
+    if folder is not None:
+        network = folder.layout.weights(*folder.replicate())
+        if not network.is_file():
+            raise UserError(f"{name} is an ensemble. Name one network, such as {folder.path / 'two_phase'}.")
+        return network
 
     candidates = [path / WEIGHTS, path / "1-0" / WEIGHTS, Layout(Path("output")).weights(name, 1, 0)]
     exported = path / hub.WEIGHTS

@@ -20,11 +20,12 @@ import torch
 from torch import Tensor
 
 from flowdistill.encoders.rows import RowWriter, StoredRows
-from flowdistill.frames.in_memory import FrameEncoder, JpegVideo, stored_fps
+from flowdistill.frames.in_memory import FrameEncoder, stored_fps
 from flowdistill.frames.sliding_windows import VideoReader
 from flowdistill.frames.views import STEPS_PER_WINDOW, View, sample_views, slide
 from flowdistill.inference.adapters import Adapter, ClipAdapter, EventAdapter
 from flowdistill.inference.predictor import Predictor
+from flowdistill.runs.distill_folder import DistillFolder
 from pipeline_lib.artifacts.atomic import atomic_path, write_json
 from pipeline_lib.artifacts.checksums import digest
 from pipeline_lib.artifacts.locks import artifact_lock
@@ -40,6 +41,7 @@ from pipeline_lib.tasks.base import pooled_features, video_outputs
 from pipeline_lib.utils.device import choose_device
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.video.content import hash_file
+from pipeline_lib.video.in_memory import JpegVideo
 from pipeline_lib.video.probe import FLAT_LEVELS
 
 logger = logging.getLogger(__name__)
@@ -168,7 +170,7 @@ def _append_missing(reader: VideoReader, tracks: Sequence[WindowedModel], stride
 
 def is_backbone(name: str) -> bool:
     """Return whether ``name`` is a Hugging Face model (on the Hub or in a folder) rather than a ``load_model`` name."""
-    if Path(name).exists():
+    if Path(name).exists() or DistillFolder.find(name):
         return (Path(name) / "config.json").is_file()
     # Both Hub models and importable checkpoints can start with `timm/`.
     if name.startswith("timm/"):

@@ -14,6 +14,7 @@ from flowdistill.inference.adapters import ClipAdapter, EventAdapter, ViewAdapte
 from flowdistill.inference.encoder_plugins import load_encoder_plugins
 from flowdistill.inference.export import ENSEMBLE_FILE, MEMBERS_FOLDER, LoadedWeights
 from flowdistill.inference.predictor import EnsemblePredictor, Predictor
+from flowdistill.runs.distill_folder import DistillFolder
 from flowdistill.runs.layout import FUSION
 from flowdistill.runs.options import locate_backbone, run_plugins
 from flowdistill.runs.spec import FusedConfig, find_model, run_layout
@@ -48,8 +49,8 @@ def load_model(
     name: str | Path,
     root: str | Path = "output",
     *,
-    split: int = 1,
-    seed: int = 0,
+    split: int | None = None,
+    seed: int | None = None,
     device: str = "auto",
     num_threads: int = 1,
     plugins: Iterable[str | Path] = (),
@@ -60,16 +61,17 @@ def load_model(
     By default, an experiment or an ensemble reproduces its evaluation with the first of its ``protocols``.
 
     Args:
-        name: The output folder of ``flowdistill fit`` or ``flowdistill export``, the name of a trained experiment, the
+        name: The output folder of ``flowdistill distill``, ``fit`` or ``export``, the name of a trained experiment, the
             path of a ``.safetensors`` file, or a pretrained source such as ``torchvision/r2plus1d_18``, which is
-            downloaded on first use.
+            downloaded on first use. A folder of ``distill`` stands for its default student, and ``FOLDER/baseline``
+            for another of its models. A warning is logged if that model is stale.
         root: The output root that holds experiments and downloads.
-        split: The dataset split of the experiment's run.
-        seed: The seed of the experiment's run.
+        split: The dataset split of the experiment's run. The default is 1, or the first in a folder of ``distill``.
+        seed: The seed of the experiment's run. The default is 0, or the first in a folder of ``distill``.
         device: ``auto``, ``cpu`` or ``cuda``.
         num_threads: CPU threads for video decoding and optical flow.
         plugins: Plug-in files or modules to import first. A weights file only names its model and imports nothing.
-            For an output folder of ``fit``, the plug-ins in its config are imported instead, but only if you
+            For a folder of ``distill`` or ``fit``, the plug-ins in its config are imported instead, but only if you
             have named or approved them on this machine (docs/sharing.md).
         backbone: For a model from ``fit``, the new path of its backbone if that has moved since training.
 
@@ -86,7 +88,12 @@ def load_model(
         False
     """
     plugins = [plugins] if isinstance(plugins, str | Path) else plugins
-    layout = Layout(Path(root))
+    folder = DistillFolder.find(name)
+    if folder is not None:
+        plugins = plugins or folder.approved_plugins()
+        folder.warn_if_stale(split, seed)
+
+    layout, name, split, seed = locate_run(name, root, split, seed)
     path = Path(name)
     # An experiment takes precedence over an export folder of the same name.
     is_experiment = layout.weights(str(name), split, seed).is_file() or layout.evaluated(str(name), split, seed)
@@ -127,6 +134,16 @@ def load_model(
             return _load_ensemble(layout, evaluation, device, num_threads)
         path = find_weights(layout, str(name), split, seed)
     return _load_network(path, device, num_threads)
+
+
+def locate_run(name: str | Path, root: str | Path, split: int | None, seed: int | None) -> tuple[Layout, str, int, int]:
+    """Resolve the arguments of ``load_model`` to an output root, the model's name in it, a split and a seed."""
+    folder = DistillFolder.find(name)
+    if folder is None:
+        return Layout(Path(root)), str(name), 1 if split is None else split, seed or 0
+    if Path(root) != Path("output"):
+        raise UserError(f"{folder.path} holds its own results, so another root does not apply. Leave it out.")
+    return folder.layout, *folder.replicate(split, seed)
 
 
 def _protocol_of(evaluation: Path) -> EvalConfig | None:

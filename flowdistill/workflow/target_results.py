@@ -7,6 +7,7 @@ from typing import get_args
 
 import pandas as pd
 
+from flowdistill.runs.distill_folder import DistillFolder
 from pipeline_lib.orchestration.plan import load_plan
 from pipeline_lib.orchestration.status import stale_warning
 from pipeline_lib.report.collect import collect
@@ -16,7 +17,7 @@ from pipeline_lib.utils.suggestions import forget_config, remember_config
 
 
 def load_target_results(
-    target: str,
+    target: str | Path,
     configfiles: str | Path | Sequence[str | Path] = (),
     *,
     settings: Sequence[str] = (),
@@ -27,7 +28,7 @@ def load_target_results(
     A warning is issued if the results are stale, because the configuration, the code or the data has changed.
 
     Args:
-        target: A target, a sweep or an experiment.
+        target: A target, a sweep, an experiment, or an output folder of ``flowdistill distill``.
         configfiles: The file or files that the workflow was given with ``--configfile``.
         settings: Its ``KEY=VALUE`` overrides, such as ``["output=scratch"]``.
         rows: ``experiments`` gives one row per experiment and protocol, with the means over its runs. ``runs`` gives
@@ -50,10 +51,15 @@ def load_target_results(
         raise UserError(f"rows must be one of {', '.join(get_args(Rows))}, but is {rows!r}.")
     if isinstance(configfiles, str | Path):
         configfiles = [configfiles]
-    plan = load_plan(None, configfiles, settings=settings)
-    target = plan.report_name(target)
+    files = list(map(Path, configfiles))
+    folder = DistillFolder.find(target)
+    plan = folder.plan(files, settings) if folder else load_plan(None, files, settings=settings)
+    target = plan.report_name(folder.target() if folder else str(target))
 
-    remember_config(map(Path, configfiles), settings)
+    if folder:
+        folder.remember(files, settings)
+    else:
+        remember_config(files, settings)
     try:
         warning = stale_warning(plan, target)
         report = collect(plan.report(target), plan.layout.root)

@@ -10,7 +10,9 @@ import tempfile
 import threading
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
+from difflib import get_close_matches
 from pathlib import Path
+from typing import NoReturn
 
 from rich.console import Console
 from rich.progress import BarColumn, Progress, TaskID, TextColumn
@@ -42,6 +44,45 @@ def find_profile(project: Path, name: Path) -> Path:
     return shipped if not name.exists() and shipped.is_dir() and str(name.parent) in (".", "profiles") else name
 
 
+def with_absolute_profile(project: Path, options: Sequence[str]) -> list[str]:
+    """Replace the value of ``--profile`` by its folder, unless only Snakemake knows where that profile is."""
+    words = []
+    for word in options:
+        words += word.split("=", 1) if word.startswith("--profile=") else [word]
+    for position, word in enumerate(words[1:], 1):
+        if words[position - 1] == "--profile":
+            profile = find_profile(project, Path(word))
+            words[position] = str(profile.absolute()) if profile.exists() else word
+    return words
+
+
+def check_snakemake_options(words: Sequence[str], command: str, own_options: Sequence[str] = ()) -> None:
+    """Raise ``UserError`` for options that Snakemake would answer with several pages of usage.
+
+    Args:
+        words: The options that are going to be passed on.
+        command: The command of ``flowdistill`` that has received them.
+        own_options: That command's other options, which the message may suggest.
+    """
+    if not words:
+        return
+    from snakemake.cli import get_argument_parser
+
+    def refuse(message: str) -> NoReturn:
+        raise UserError(f"{message.rstrip('.')} (see `flowdistill {command} --help`).")
+
+    parser = get_argument_parser()
+    parser.error = refuse
+    _, unknown = parser.parse_known_args(list(words))
+    for word in unknown:
+        if word.startswith("-"):
+            name = word.partition("=")[0]
+            similar = get_close_matches(name, [*own_options, "--cores", "--dry-run", "--profile", "--set"], n=1)
+            refuse(
+                f"There is no option {name}. The closest is {similar[0]}" if similar else f"There is no option {name}"
+            )
+
+
 def snakemake_command(
     project: Path, targets: Sequence[str], options: Sequence[str], snakefile: str = "Snakefile"
 ) -> list[str]:
@@ -53,11 +94,7 @@ def snakemake_command(
         options: Snakemake's options. Unless they set cores, jobs or a profile, all cores are used.
         snakefile: The workflow, relative to ``project``.
     """
-    words = list(options)
-    for position, word in enumerate(words[1:], 1):
-        if words[position - 1] == "--profile":
-            words[position] = str(find_profile(project, Path(word)))
-
+    words = with_absolute_profile(project, options)
     has_cores = any(word.startswith(("-c", "--cores", "-j", "--jobs", "--profile")) for word in words)
     cores = [] if has_cores else ["--cores", "all"]
     snakemake = [sys.executable, "-m", "snakemake", "--snakefile", str(project / snakefile)]

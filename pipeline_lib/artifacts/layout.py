@@ -56,6 +56,7 @@ _DEPTHS = {
     "experiments": {3},
     "trials": {3},
     "evaluations": {4},
+    "timings": {1},
     "report": {1},
 }
 TOP_FOLDERS = tuple(_DEPTHS)
@@ -276,6 +277,10 @@ class Layout:
     def features(self, experiment: str, split: Number, seed: Number, protocol: str) -> Path:
         """Return the path of a replicate's pooled per-video features."""
         return self.evaluation(experiment, split, seed, protocol) / FEATURES
+
+    def timings(self, target: str) -> Path:
+        """Return the file with the measured inference time of a target's networks."""
+        return self.root / "timings" / f"{target}.json"
 
     def report(self, name: str) -> Path:
         """Return the path of a target's self-contained HTML report."""

@@ -5,6 +5,7 @@ from typing import Any, Literal
 from pydantic import Field, NonNegativeFloat, NonNegativeInt, PositiveFloat, PositiveInt, field_validator
 
 from pipeline_lib.config.base import PositiveFraction, Section
+from pipeline_lib.config.experiments import sweep_suffix
 from pipeline_lib.config.models import ModelConfig
 
 # The settings reach the jobs only through the experiments that they are expanded to.
@@ -13,6 +14,14 @@ EXCLUDE_FROM_FINGERPRINT = True
 PREFIX = "distill_"
 """The prefix that turns the name of a dataset into the name of its target."""
 AUTO = "auto"
+DEFAULT_MODEL = "student"
+"""The short name of the model to deploy. It is fixed in advance, so no test video takes part in choosing it."""
+SWEPT_KEY = "objective.distill_weight"
+
+
+def experiment_name(dataset: str, role: str) -> str:
+    """Return the name of the experiment that has a role, such as ``teacher``, in the target of a dataset."""
+    return f"{PREFIX}{dataset}_{role}"
 
 
 class PresetTraining(Section):
@@ -21,7 +30,7 @@ class PresetTraining(Section):
     length: PositiveFloat = 1.0
     """Length of the schedule, relative to the baseline's."""
     overrides: dict[str, Any] = {}
-    """Overrides of the preset's recipe."""
+    """Overrides of the preset's recipe. A learning rate keeps its ratio to the baseline's if you change that."""
 
 
 class DistillPreset(Section):
@@ -42,9 +51,8 @@ class DistillPreset(Section):
     """Options of the loss on the labels."""
     protocols: list[str]
     teacher: PresetTraining = PresetTraining()
-    student: PresetTraining = PresetTraining()
-    stem: PresetTraining = PresetTraining()
-    """Phase 1 of two-phase distillation."""
+    stem: PresetTraining | None = None
+    """Phase 1 of two-phase distillation. If null, the student's motion network comes from the preset ``small``."""
     two_phase: PresetTraining = PresetTraining()
     """Phase 2 of two-phase distillation."""
 
@@ -66,8 +74,8 @@ class DistillConfig(Section):
     """Each seed trains every model again, including the teacher."""
     splits: list[PositiveInt] | None = None
     """The splits to run. If null, all splits of the dataset."""
-    two_phase: bool = False
-    """Also train a student by two-phase distillation (docs/method.md), in as many steps as the baseline."""
+    controls: bool = False
+    """Also train the default student's networks without any flow, for as many steps as the student and its teacher."""
     train_fraction: PositiveFraction = 1.0
     """Fraction of each class's training videos whose labels are used."""
     unlabeled: bool = False
@@ -83,8 +91,25 @@ class DistillConfig(Section):
     objective: dict[str, Any] = {}
     """Options of the loss on the labels, for every model: ``label_smoothing``, ``class_weights``, ``multi_label``."""
     overrides: dict[str, Any] = {}
-    """Overrides of the preset's recipe, for every model. A length is that of the baseline and the D3D student, and the
-    other trainings keep their proportions."""
+    """Overrides of the preset's recipe. The length and the learning rate are those of the baseline and the D3D student,
+    and the other trainings keep their proportions."""
+    motion_overrides: dict[str, Any] = {}
+    """If ``model`` is not the network of the preset ``small``, the student's motion network and its teacher follow that
+    preset instead of ``overrides``. This changes their recipe."""
+
+    def models(self, dataset: str) -> dict[str, str]:
+        """Map the short name of each compared model to its experiment, in the order of the results table.
+
+        Examples:
+            >>> DistillConfig(distill_weight=[1, 10]).models("mine")["d3d_10"]
+            'distill_mine_d3d_distill_weight_10'
+        """
+        roles = [DEFAULT_MODEL, *(["control"] if self.controls else []), "baseline", "two_phase"]
+        models = {role: experiment_name(dataset, role) for role in roles}
+        for position, weight in enumerate(self.distill_weight):
+            name = f"d3d_{weight:g}" if position else "d3d"
+            models[name] = experiment_name(dataset, "d3d") + sweep_suffix(SWEPT_KEY, weight)
+        return models | {role: experiment_name(dataset, role) for role in ("teacher", "two_stream")}
 
     @field_validator("distill_weight", "seeds", mode="before")
     @classmethod

@@ -1,5 +1,6 @@
 """Configuration of experiments, ensembles, targets and evaluation protocols."""
 
+import re
 from copy import deepcopy
 from typing import Annotated, Any, Literal
 
@@ -138,6 +139,9 @@ class Target(Section):
     description: str
     experiments: list[str] = []
     """Experiments and sweeps. Here and in ``compare``, a sweep stands for each of its experiments."""
+    distillation: str | None = None
+    """A key of ``distillations``, which then provides the defaults of ``experiments`` and ``compare``. The target also
+    measures each model's time per video, and ends with a summary of the default student."""
     evaluate_teachers: bool = False
     """Also evaluate and report the experiments' teachers."""
     tables: list[str] = []
@@ -197,6 +201,15 @@ def member_name(member: str) -> tuple[str, int | None]:
     """Parse ``NAME`` or ``NAME@SEED`` into the experiment name and the seed (None if absent)."""
     name, at, seed = member.partition("@")
     return name, int(seed) if at and seed.isdecimal() else None
+
+
+def sweep_suffix(key: str, value: Any) -> str:
+    """Return what one value of a sweep appends to the name of its experiment, such as ``_distill_weight_0p5``."""
+    if type(value) in (int, float):
+        slug = str(value).removesuffix(".0").replace(".", "p").replace("-", "m").replace("+", "")
+    else:
+        slug = re.sub(r"[^A-Za-z0-9]+", "_", str(value)).strip("_")
+    return f"_{key.rpartition('.')[2]}_{slug}"
 
 
 def inherit(parent: dict[str, Any], child: dict[str, Any]) -> dict[str, Any]:

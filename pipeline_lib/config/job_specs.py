@@ -159,6 +159,14 @@ class EnsembleSpec(Section):
     protocol: EvalConfig
 
 
+class TimingSpec(Section):
+    """Spec of a job that measures the inference time of several networks, each with its evaluation protocol."""
+
+    evaluations: list[EvaluationSpec]
+    frames: dict[str, FramesSpec]
+    """How the videos are decoded, by the name of the frame format."""
+
+
 class PrintedNumbers(Section):
     """The results that one row of a paper's table reports for an experiment and protocol."""
 
@@ -235,6 +243,10 @@ class ReportSpec(Section):
     """Pairs of experiments to compare. If empty, each student is compared with its baselines."""
     notes: list[str] = []
     """Notes below the title, for example that the run is scaled down or the data is synthetic."""
+    models: dict[str, str] = {}
+    """For the target of a distillation: the experiment of each short name, such as ``student`` and ``baseline``."""
+    is_trial: bool = False
+    """Whether the trainings of that distillation were scaled down by ``trial`` or ``debug_scale``."""
 
     @property
     def target(self) -> str:

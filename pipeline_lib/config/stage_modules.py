@@ -1,7 +1,7 @@
 """List the entry modules of each stage's code identity, without importing torch (Snakemake imports this)."""
 
 from pipeline_lib.config.data import DatasetConfig, Motion
-from pipeline_lib.config.job_specs import TrainingSpec
+from pipeline_lib.config.job_specs import TimingSpec, TrainingSpec
 from pipeline_lib.config.model_registry import resolve
 from pipeline_lib.config.motions import METHODS
 from pipeline_lib.config.proposals import PersonDetector, Proposals
@@ -77,6 +77,16 @@ def evaluation_modules(network: str, task: str) -> list[str]:
 def features_modules(network: str, task: str) -> list[str]:
     """Return the modules of a feature extraction or retrieval job."""
     return ["pipeline_lib.evaluation.features", f"{task_package(task)}.task", resolve(network)[0]]
+
+
+def timing_modules(spec: TimingSpec) -> list[str]:
+    """Return the modules of a timing job: the stage, and the tasks, models and flow methods that it runs."""
+    modules = {"pipeline_lib.evaluation.timing"}
+    for evaluation in spec.evaluations:
+        modules.update(evaluation_modules(evaluation.training.model.name, evaluation.task))
+        if evaluation.training.motion_kind is not None:
+            modules.update(motion_modules(evaluation.training.motion_kind))
+    return sorted(modules)
 
 
 def ensemble_modules(task: str) -> list[str]:

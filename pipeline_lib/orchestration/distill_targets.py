@@ -1,4 +1,4 @@
-"""Expand a target ``distill_NAME`` into ordinary experiments: a flow teacher, an RGB baseline, students, an ensemble.
+"""Expand a target ``distill_NAME`` into ordinary experiments: a flow teacher, an RGB baseline, students and ensembles.
 
 The expansion happens before the configuration is validated. Users can therefore override or extend each of these
 experiments like any other, and the rest of the workflow does not know where they came from.
@@ -6,7 +6,7 @@ experiments like any other, and the rest of the workflow does not know where the
 
 import re
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 from pathlib import Path
 from typing import Any
@@ -14,7 +14,16 @@ from typing import Any
 from pipeline_lib.artifacts.checksums import read_checked_json, write_checked_json
 from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.config.base import flatten
-from pipeline_lib.config.distillations import AUTO, PREFIX, DistillConfig, DistillPreset, PresetTraining
+from pipeline_lib.config.distillations import (
+    AUTO,
+    DEFAULT_MODEL,
+    PREFIX,
+    SWEPT_KEY,
+    DistillConfig,
+    DistillPreset,
+    PresetTraining,
+    experiment_name,
+)
 from pipeline_lib.config.errors import Checked, parsed
 from pipeline_lib.config.experiments import IMAGENET, RANDOM, inherit
 from pipeline_lib.config.merge import Sources
@@ -64,10 +73,28 @@ def add_distill_targets(sources: Sources, requested: Iterable[str] | None, on_gp
         if is_needed and not _why_no_target(name, datasets, targets):
             _Template(sources, name, on_gpu_cluster).add()
 
+    for name, target in targets.items():
+        dataset = target.get("distillation") if isinstance(target, dict) else None
+        if dataset is None:
+            continue
+        if str(dataset) not in distillations:
+            problem = f"there is no `{dataset}` in distillations. {nearest(str(dataset), distillations)}"
+            raise _error(sources, ("targets", name, "distillation"), problem)
+        targets[name] = _comparison(str(dataset), DistillConfig(**distillations[str(dataset)])) | target
+
     for name, entry in experiments.items():
         if name.startswith(PREFIX) and isinstance(entry, dict) and not entry.keys() & {"stage", "members", "extends"}:
             others = [other for other in experiments if other != name]
             raise _error(sources, ("experiments", name), f"there is no such experiment. {nearest(name, others)}")
+
+
+def _comparison(dataset: str, settings: DistillConfig) -> dict[str, Any]:
+    """Return the experiments of a distillation's target, and the pairs of them that are compared."""
+    models = settings.models(dataset)
+    pairs = [[name, models["baseline"]] for name in models.values() if name != models["baseline"]]
+    if settings.controls:
+        pairs.append([models[DEFAULT_MODEL], models["control"]])
+    return {"experiments": list(models.values()), "compare": pairs}
 
 
 def remember_presets(config: Config, sources: Sources) -> None:
@@ -120,11 +147,12 @@ def _why_no_target(name: str, datasets: Mapping[str, Any], targets: Mapping[str,
 
 @dataclass
 class _Template:
-    """The experiments of the target for one dataset."""
+    """The experiments of the target for one dataset. ``changes`` replaces some of the user's settings."""
 
     sources: Sources
     dataset: str
     on_gpu_cluster: bool
+    changes: Mapping[str, Any] = field(default_factory=dict)
 
     def add(self) -> None:
         """Add the experiments and the target. Values that the user has set for them take precedence."""
@@ -141,25 +169,17 @@ class _Template:
         if weight_key in self.sources.origins:
             raise _error(self.sources, weight_key, f"set distillations.{self.dataset}.distill_weight instead.")
 
-        experiments = self._d3d_experiments() | (self._two_phase_experiments() if settings.two_phase else {})
-        for role, values in experiments.items():
+        for role, values in (self._d3d_experiments() | self._student_experiments()).items():
             self._add_defaults("experiments", self._name(role), values)
 
-        baseline = self._name("baseline")
-        compared = [self._name(role) for role in ("d3d", "two_phase", "two_stream") if role in experiments]
-        target = {
-            "description": f"D3D on the dataset {self.dataset}",
-            "experiments": [self._name("teacher"), baseline, *compared],
-            "compare": [[name, baseline] for name in compared],
-            "notes": self.preset.notes,
-        }
+        target = {"description": "Motion distillation", "distillation": self.dataset, "notes": self.preset.notes}
         self._add_defaults("targets", PREFIX + self.dataset, target)
         self.sources.values["distillations"][self.dataset] = settings.model_dump() | {"preset": self.preset_name}
 
     # Settings
 
     def _name(self, role: str) -> str:
-        return f"{PREFIX}{self.dataset}_{role}"
+        return experiment_name(self.dataset, role)
 
     def _error(self, key: str, problem: str) -> UserError:
         return _error(self.sources, ("distillations", self.dataset, *key.split(".")), problem)
@@ -180,6 +200,7 @@ class _Template:
     def settings(self) -> DistillConfig:
         values = self.sources.values["distillations"].get(self.dataset) or {}
         settings = self._parsed(DistillConfig, values, "distillations", self.dataset)
+        settings = settings.model_copy(update=self.changes)
         source = SOURCES.get(settings.init_from or "")
         if settings.model is None and source is not None and not source.two_dimensional:
             # Published video weights fit only their own network.
@@ -267,7 +288,8 @@ class _Template:
     def recipe(self) -> Recipe:
         """The baseline's recipe."""
         values = self.preset_recipe.with_overrides(self.overrides)
-        return self._parsed(Recipe, values, "distillations", self.dataset, "overrides")
+        key = "motion_overrides" if "overrides" in self.changes else "overrides"
+        return self._parsed(Recipe, values, "distillations", self.dataset, key)
 
     @cached_property
     def frame_format(self) -> str:
@@ -294,6 +316,10 @@ class _Template:
         """Return the settings of an experiment that is trained on the labels."""
         model = model or self.model
         overrides = merged(training.overrides, self.overrides)
+        lr = flatten(training.overrides).get("schedule.lr")
+        if lr is not None:
+            lr_scale = self.recipe.schedule.lr / self.preset_recipe.schedule.lr
+            overrides = merged(overrides, {"schedule": {"lr": lr * lr_scale}})
         return {
             "stage": stage,
             "dataset": self.dataset,
@@ -309,53 +335,80 @@ class _Template:
             "protocols": self.protocols,
         }
 
-    def _d3d_experiments(self) -> dict[str, dict[str, Any]]:
-        teacher_model = self.model if self.model.parsed_options.takes_flow else self.preset.model
-        teacher = self._training("train_teacher", self.preset.teacher, teacher_model)
-        teacher |= {"description": "Flow teacher", "modality": "flow", "motion": self.motion}
+    def _teacher(self) -> dict[str, Any]:
+        model = self.model if self.model.parsed_options.takes_flow else self.preset.model
+        teacher = self._training("train_teacher", self.preset.teacher, model)
+        return teacher | {"description": "Flow teacher", "modality": "flow", "motion": self.motion}
 
+    def _ensemble(self, description: str, *roles: str) -> dict[str, Any]:
+        return {"description": description, "members": list(map(self._name, roles)), "protocols": self.protocols}
+
+    def _d3d_experiments(self) -> dict[str, dict[str, Any]]:
+        """Return the four models of D3D's Table 2, trained by the paper's method."""
         baseline = self._training("train_baseline", PresetTraining())
         baseline["description"] = "RGB baseline"
 
-        student = self._training("distill", self.preset.student)
+        student = self._training("distill", PresetTraining())
         student["description"] = "D3D student"
         student["teacher"] = self._name("teacher")
         student["objective"] |= {"name": "distillation", "unlabeled": self.settings.unlabeled}
         # A single value is a sweep too, so that its student keeps its name when another value is added.
-        student["sweep"] = {"objective.distill_weight": self.settings.distill_weight}
+        student["sweep"] = {SWEPT_KEY: self.settings.distill_weight}
 
-        two_stream = {
-            "description": "Two-stream ensemble, which needs flow at inference",
-            "members": [self._name("baseline"), self._name("teacher")],
-            "protocols": self.protocols,
-        }
-        return {"teacher": teacher, "baseline": baseline, "d3d": student, "two_stream": two_stream}
+        two_stream = self._ensemble("Baseline + flow teacher", "baseline", "teacher")
+        return {"teacher": self._teacher(), "baseline": baseline, "d3d": student, "two_stream": two_stream}
 
-    def _two_phase_experiments(self) -> dict[str, dict[str, Any]]:
-        options = self.model.parsed_options
-        if not options.takes_flow or not options.endpoints:
-            problem = f"the student starts as a copy of its teacher, which {self.model.name} does not support."
-            raise self._error("two_phase", f"{problem} Set false, or choose another model.")
+    def _student_experiments(self) -> dict[str, dict[str, Any]]:
+        """Return the default student, which adds a small motion network to the baseline, and its control."""
+        settings = self.settings
+        if self.preset.stem is not None and self.model.name == self.preset.model.name:
+            if settings.motion_overrides:
+                raise self._error("motion_overrides", f"all networks are {self.model.name}, so use `overrides`.")
+            experiments = self._motion_experiments("teacher")
+        else:
+            # Two-phase distillation has failed on a pretrained ResNet, so it is used only where it is known to work.
+            changes: dict[str, Any] = dict.fromkeys(("model", "init_from", "frame_format", "motion"))
+            changes["preset"] = SMALL
+            changes["overrides"] = settings.motion_overrides
+            changes["protocols"] = settings.protocols or self.preset.protocols
+            small = replace(self, changes=changes)
+            experiments = {"motion_teacher": small._teacher()} | small._motion_experiments("motion_teacher")
 
-        # The stem is about the first fifth of the layers.
-        first = (len(options.endpoints) - 1) // 5
-        stem = self._training("distill", self.preset.stem)
+        experiments[DEFAULT_MODEL] = self._ensemble("Baseline + two-phase", "baseline", "two_phase")
+        if settings.controls:
+            experiments["control"] = self._ensemble("Student, trained without flow", "baseline", "undistilled")
+        return experiments
+
+    def _motion_experiments(self, teacher: str) -> dict[str, dict[str, Any]]:
+        """Return both phases of the motion network's distillation from a teacher, and its training without one."""
+        preset = self.preset
+        if preset.stem is None:
+            raise _error(self.sources, ("distill_presets", self.preset_name, "stem"), "the default student needs it.")
+
+        stem = self._training("distill", preset.stem)
         stem["description"] = "Phase 1 of two-phase distillation"
-        stem["teacher"] = self._name("teacher")
+        stem["teacher"] = self._name(teacher)
         stem["init_from"] = RANDOM
         stem["objective"] = {
             "name": "stem_distillation",
-            "endpoints": list(options.endpoints[first : first + 2]),
+            "endpoints": list(self.model.parsed_options.endpoints[:2]),
             "unlabeled": self.settings.unlabeled,
         }
         stem["train_fraction"] = 1.0 if self.settings.unlabeled else self.settings.train_fraction
         stem["overrides"] |= {"val_every": 0, "validation_videos": None, "final_weights": "last"}
         stem["protocols"] = []
 
-        student = self._training("finetune", self.preset.two_phase)
-        student["description"] = "Two-phase student"
-        student["init_from"] = self._name("stem")
-        return {"stem": stem, "two_phase": student}
+        two_phase = self._training("finetune", preset.two_phase)
+        two_phase["description"] = "Two-phase motion network"
+        two_phase["init_from"] = self._name("stem")
+        if not self.settings.controls:
+            return {"stem": stem, "two_phase": two_phase}
+
+        # A step of the teacher costs about half as much as one on RGB, which leaves the other half for the flow.
+        length = preset.teacher.length + preset.stem.length + preset.two_phase.length
+        undistilled = self._training("train_baseline", PresetTraining(length=length))
+        undistilled["description"] = "Motion network, trained without flow"
+        return {"stem": stem, "two_phase": two_phase, "undistilled": undistilled}
 
     def _add_defaults(self, section: str, name: str, defaults: dict[str, Any]) -> None:
         """Add an entry below the values that the user has given it, which keep their origins."""

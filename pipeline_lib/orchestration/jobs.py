@@ -181,7 +181,7 @@ class Jobs:
                     inputs += [Input(source, part, num_shards) for part in parts]
 
         modules = list(job_plan.modules)
-        if name.startswith(("experiments/", "evaluations/", "report/")):
+        if name.startswith(("experiments/", "evaluations/", "timings/", "report/")):
             # The specs of these jobs also name plug-ins that the job does not run, such as the teacher's objective.
             modules += [plugin.module for kind in PLUGINS if kind != "dataset" for plugin in PLUGINS[kind].values()]
         job = Job(

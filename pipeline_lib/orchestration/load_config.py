@@ -17,7 +17,7 @@ from pydantic import ValidationError
 
 from pipeline_lib.config.distillations import PREFIX
 from pipeline_lib.config.errors import combine_errors, nodes_at, problems_of
-from pipeline_lib.config.experiments import Experiment, inherit
+from pipeline_lib.config.experiments import Experiment, inherit, sweep_suffix
 from pipeline_lib.config.merge import COMMAND_LINE, WORKFLOW_FOLDER, Key, Sources, SweepPoint, read_sources
 from pipeline_lib.config.root import Config
 from pipeline_lib.orchestration.checks.config_references import check_references
@@ -79,14 +79,24 @@ def _wants_text(key: Key, values: Any) -> bool:
     return {node.get("type") for node in nodes_at(Config, key, values)} - {"null"} == {"string"}
 
 
-def _nested(key: Sequence[str], value: Any) -> Any:
+def nested(key: Sequence[str], value: Any) -> Any:
     """Turn the key ``a.b`` and its value into ``{a: {b: value}}``."""
-    return {key[0]: _nested(key[1:], value)} if key else value
+    return {key[0]: nested(key[1:], value)} if key else value
+
+
+def parse_setting(setting: str, values: Mapping[str, Any]) -> dict[str, Any]:
+    """Turn ``a.b=1`` into ``{a: {b: 1}}``, with the type that the key has in the configuration ``values``."""
+    key, text = split_setting(setting)
+    try:
+        value = text if _wants_text(key, values) else value_of(text)
+    except _PARSE_ERRORS:
+        raise UserError(f"{SET} {setting}: the value is neither JSON nor YAML.") from None
+    return dict(nested(key, value))
 
 
 def _apply_setting(sources: Sources, setting: str) -> None:
     """Apply an override such as ``experiments.d3d_demo.seeds=[0, 1]`` in place."""
-    key, text = split_setting(setting)
+    key, _ = split_setting(setting)
     section = Config.model_fields.get(key[0])
     # A key inside an unknown entry would create an entry without its required keys.
     if len(key) > 2 and section is not None and get_origin(section.annotation) is dict:
@@ -95,11 +105,7 @@ def _apply_setting(sources: Sources, setting: str) -> None:
         # The experiments of a target distill_NAME are added later, and their names are checked then.
         if key[1] not in names and not key[1].startswith(PREFIX):
             raise UserError(f"{SET} {setting}: there is no `{key[1]}` in {key[0]}. {nearest(key[1], names)}")
-    try:
-        value = text if _wants_text(key, sources.values) else value_of(text)
-    except _PARSE_ERRORS:
-        raise UserError(f"{SET} {setting}: the value is neither JSON nor YAML.") from None
-    sources.merge(_nested(key, value), SET)
+    sources.merge(parse_setting(setting, sources.values), SET)
 
 
 def of_snakemake(changes: Mapping[str, Any] | None) -> tuple[dict[str, Any], list[str]]:
@@ -150,12 +156,6 @@ def _extend(sources: Sources, entries: dict[str, Any], chain: list[str]) -> dict
     return inherit(_extend(sources, entries, [*chain, parent]) | not_inherited, values)
 
 
-def _slug(value: Any) -> str:
-    if type(value) in (int, float):
-        return str(value).removesuffix(".0").replace(".", "p").replace("-", "m").replace("+", "")
-    return re.sub(r"[^A-Za-z0-9]+", "_", str(value)).strip("_")
-
-
 def _sweep(sources: Sources, name: str, base: dict[str, Any], sweep: Any) -> None:
     """Replace an experiment with one variant per point of its grid, and a target that compares them."""
     if not isinstance(sweep, dict) or not all(isinstance(values, list) and values for values in sweep.values()):
@@ -172,9 +172,9 @@ def _sweep(sources: Sources, name: str, base: dict[str, Any], sweep: Any) -> Non
         values = base
         settings = []
         for key, value in zip(sweep, point, strict=True):
-            variant += f"_{key.rpartition('.')[2]}_{_slug(value)}"
+            variant += sweep_suffix(key, value)
             settings.append(f"{key}={value}")
-            values = inherit(values, _nested(key.split("."), value))
+            values = inherit(values, nested(key.split("."), value))
         if variant in sources.values["experiments"]:
             raise _error(sources, name, "sweep", f"the experiment `{variant}` would be defined twice.")
         values["description"] = f"{base.get('description', name)} ({', '.join(settings)})"

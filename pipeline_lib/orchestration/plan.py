@@ -27,6 +27,7 @@ from pipeline_lib.config.job_specs import (
     ProposalsSpec,
     ReportedExperiment,
     ReportSpec,
+    TimingSpec,
 )
 from pipeline_lib.config.merge import Sources
 from pipeline_lib.config.models import ModelConfig
@@ -251,8 +252,9 @@ class Plan:
             return list(getattr(entry, key))
         members = map(member_name, entry.members)
         # A member such as `NAME@3` takes that seed in every replicate of the ensemble.
-        choices = [set(self._numbers(source, key)) for source, seed in members if key == "splits" or seed is None]
-        numbers = sorted(set.intersection(*choices)) if choices else [0]
+        choices = [self._numbers(source, key) for source, seed in members if key == "splits" or seed is None]
+        first, *others = choices or [[0]]
+        numbers = [number for number in first if all(number in other for other in others)]
         if not numbers:
             raise UserError(f"experiments.{name}: its members have no {key} in common. Give them the same `{key}`.")
         return numbers
@@ -422,7 +424,26 @@ class Plan:
             if isinstance(entry, Experiment) and entry.features and entry.visualization_protocol:
                 features.append(self.layout.features(*first_replicate.path_parts, entry.visualization_protocol))
         weights = [replicate.weights for replicate in replicates if isinstance(replicate.entry, Experiment)]
-        return [*self.results(name), *scores, *features, *weights]
+        timings = [self.layout.timings(name)] if self.distilled_models(name) else []
+        return [*self.results(name), *scores, *features, *weights, *timings]
+
+    def distilled_models(self, name: str) -> dict[str, str]:
+        """Map the short names of a distillation's models to their experiments. Any other target has none."""
+        target = self.targets.get(name)
+        if target is None or target.distillation is None:
+            return {}
+        return self.configuration.distillations[target.distillation].models(target.distillation)
+
+    def timing(self, name: str) -> TimingSpec:
+        """Return the spec for timing the first replicate of each network that a target evaluates."""
+        evaluations = {}
+        frames = {}
+        for model in map(self.replicate, self.experiments_of(name)):
+            for network in model.members or [model]:
+                frame_format = network.trained.frame_format
+                frames[frame_format] = self.frames(network.shard_owner, frame_format)
+                evaluations[network.experiment] = network.evaluation(model.entry.protocols[0])
+        return TimingSpec(evaluations=list(evaluations.values()), frames=frames)
 
     def _printed(self, name: str, first: Sequence[str]) -> list[PrintedNumbers]:
         """Collect the published results of an experiment, starting with the tables named in ``first``."""
@@ -506,6 +527,7 @@ class Plan:
         protocols = [protocol for entry in experiments for protocol in entry.protocols]
         datasets = [entry.dataset for entry in experiments if entry.features]
         class_groups = {dataset: self.configuration.datasets[dataset].class_groups for dataset in datasets}
+        models = self.distilled_models(name)
         return ReportSpec(
             name=name,
             title="Selected experiments" if entry_or_target is None else entry_or_target.description,
@@ -515,4 +537,6 @@ class Plan:
             tables=tables,
             compare=[] if target is None else target.compare,
             notes=[] if target is None else target.notes,
+            models=models,
+            is_trial=bool(models) and self.configuration.debug_scale < 1,
         )

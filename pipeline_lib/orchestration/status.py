@@ -166,7 +166,9 @@ def stage_name(name: str) -> str:
     folder, _, file = name.rpartition("/")
     if file.endswith(".strength.parquet"):
         return f"{folder} (strength)"
-    is_main_file = not name.startswith(("report/", IMPORTED)) and not file.startswith(("retrieval", "features"))
+    is_main_file = not name.startswith(("report/", "timings/", IMPORTED)) and not file.startswith(
+        ("retrieval", "features")
+    )
     return folder if is_main_file else name
 
 

@@ -8,7 +8,14 @@ from typing import TYPE_CHECKING, Any, Protocol
 # Every job imports this module, but none of them plans anything.
 if TYPE_CHECKING:
     from pipeline_lib.artifacts.layout import Layout
-    from pipeline_lib.config.job_specs import FramesSpec, ManifestSpec, MotionSpec, ProposalsSpec, ReportSpec
+    from pipeline_lib.config.job_specs import (
+        FramesSpec,
+        ManifestSpec,
+        MotionSpec,
+        ProposalsSpec,
+        ReportSpec,
+        TimingSpec,
+    )
     from pipeline_lib.config.root import Config
     from pipeline_lib.planning.replicate import Replicate
 
@@ -63,6 +70,9 @@ class Specs(Protocol):
 
     def proposals(self, dataset: str, frame_format: str, proposals: str) -> "ProposalsSpec":
         """Return the spec of a person proposal job."""
+
+    def timing(self, name: str) -> TimingSpec:
+        """Return the spec for timing the networks of a target."""
 
     def report(self, name: str) -> "ReportSpec":
         """Return the spec of a target's report."""

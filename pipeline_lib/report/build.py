@@ -1,7 +1,7 @@
 """The report stage, which renders one self-contained HTML page from experiment artifacts.
 
 The page is reproducible byte for byte: it contains no dates, host names or random ids. Only the commands that it
-suggests depend on the options of the invocation that wrote it.
+suggests depend on the options of the invocation that wrote it, and a distillation's page shows measured times.
 """
 
 import json
@@ -25,15 +25,15 @@ from pipeline_lib.artifacts.provenance import (
     write_page,
 )
 from pipeline_lib.artifacts.stage import Stage
-from pipeline_lib.artifacts.tables import read_table
 from pipeline_lib.config.job_specs import ReportSpec
-from pipeline_lib.config.registry import TASKS, plugin_modules, plugin_sources
+from pipeline_lib.config.registry import TASKS
 from pipeline_lib.config.stage_modules import REPORT
 from pipeline_lib.manifest.summarize import findings_html
 from pipeline_lib.metrics.intervals import MIN_REPLICATES
 from pipeline_lib.motion.color_wheel import wheel_legend
 from pipeline_lib.report import classes
 from pipeline_lib.report.collect import Comparison, Report, collect, primary_column
+from pipeline_lib.report.distillation import DistillationSummary
 from pipeline_lib.report.galleries import Gallery, MistakeGallery, galleries, mistake_galleries
 from pipeline_lib.report.paper_tables.build import paper_views
 from pipeline_lib.report.parts import SummaryTile, split_tile, verdict_tile
@@ -42,8 +42,9 @@ from pipeline_lib.report.plots import representations, sweeps, tradeoffs, traini
 from pipeline_lib.report.plotting import image_url, svg
 from pipeline_lib.report.results import Result, group_by, load_presentation, swept_label
 from pipeline_lib.report.results_table import result_tables
+from pipeline_lib.report.terminal import model_commands
 from pipeline_lib.report.training_inputs import TrainingInputs, training_inputs
-from pipeline_lib.tasks.files import NUM_NEIGHBORS, PredictionsFile
+from pipeline_lib.tasks.files import NUM_NEIGHBORS
 from pipeline_lib.utils.suggestions import suggest
 from pipeline_lib.utils.text import load_template
 
@@ -175,22 +176,6 @@ def _tiles(report: Report, inputs: Mapping[str, TrainingInputs]) -> list[Summary
     return tiles
 
 
-def _predict_command(report: Report, result: Result) -> str:
-    """Suggest running a result's first model on one of the videos that it was evaluated on."""
-    replicate = result.replicates[0]
-    manifest = read_table(report.layout.manifest(result.dataset), ["id", "path"]).to_pandas().set_index("id")
-    video = manifest["path"].get(PredictionsFile(replicate.predictions).ids[0], "VIDEO")
-
-    words = ["predict", video, "--experiment", result.name, "--root", report.layout.root]
-    if replicate.split != 1:
-        words += ["--split", str(replicate.split)]
-    if replicate.seed != 0:
-        words += ["--seed", str(replicate.seed)]
-    for source in plugin_sources(*plugin_modules("model", result.experiment.model or "")):
-        words += ["--plugin", source]
-    return suggest(*words, with_config=False)
-
-
 def _commands(report: Report) -> list[str]:
     """Suggest what to run next."""
     target = report.spec.target
@@ -198,8 +183,8 @@ def _commands(report: Report) -> list[str]:
     if report.results:
         commands.append(suggest("results", target, "--output", "results.csv"))
     for result in report.headlines:
-        if TASKS[result.task].has_logits and not result.experiment.members:
-            return [_predict_command(report, result), *commands]
+        if TASKS[result.task].has_logits:
+            return [*model_commands(report, result), *commands]
     return commands
 
 
@@ -254,13 +239,15 @@ def page(
     versions, provenance = _provenance(report)
     tables = result_tables(report)
     inputs = training_inputs(report)
+    summary = DistillationSummary.of(report)
     sections = []
     for task, results in group_by(report.results, lambda result: result.task).items():
         sections += load_presentation(task).sections(results)
 
     return load_template(__package__, DATA_FILES).render(
         report=report,
-        tiles=_tiles(report, inputs),
+        summary=summary,
+        tiles=[] if summary else _tiles(report, inputs),
         training_inputs=inputs,
         commands=_commands(report),
         suggest=suggest,

@@ -282,6 +282,8 @@ def collect(spec: ReportSpec, root: Path) -> Report:
     experiments = [_as_evaluated(layout, experiment) for experiment in spec.experiments]
     spec = spec.model_copy(update={"experiments": experiments})
     report = Report(spec, layout)
+    if spec.models and layout.timings(spec.name).is_file():
+        report.inputs.append(layout.timings(spec.name))
     for experiment in spec.experiments:
         _add_experiment(report, experiment)
         dataset = experiment.dataset

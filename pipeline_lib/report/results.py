@@ -94,9 +94,16 @@ class Result:
         return float(np.std(self.values(metric), ddof=1)) if len(self.replicates) > 1 else None
 
     def interval(self, metric: str) -> list[float]:
-        """Return the ends of a metric's 95% CI in the first replicate, or an empty list if it has none."""
-        metrics = self.replicates[0].metrics["metrics"]
-        return [metrics[key] for key in (f"{metric}_interval_low", f"{metric}_interval_high") if key in metrics]
+        """Return the ends of the 95% CI of a metric's mean over videos, or an empty list if it has none.
+
+        The seeds of a split share its videos, so their margins are averaged. Those of the splits add in quadrature.
+        """
+        ends = []
+        for sign, key in ((-1, f"{metric}_interval_low"), (1, f"{metric}_interval_high")):
+            margins = np.subtract(self.values(key), self.values(metric))
+            by_split = pd.Series(margins).groupby([replicate.split for replicate in self.replicates]).mean()
+            ends.append(self.mean(metric) + sign * math.hypot(*by_split) / len(by_split))
+        return [] if math.isnan(sum(ends)) else ends
 
     @property
     def manifest(self) -> str:

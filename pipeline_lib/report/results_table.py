@@ -22,7 +22,7 @@ from pipeline_lib.artifacts.stage import read_sidecar
 from pipeline_lib.config.job_specs import PrintedNumbers, ReportedExperiment
 from pipeline_lib.report.collect import Comparison, Report
 from pipeline_lib.report.results import MetricColumn, Result, load_presentation, signed
-from pipeline_lib.report.training_inputs import Phase, read_phases, teacher_phases
+from pipeline_lib.report.training_inputs import Phase, read_phases, stem_failure, teacher_phases
 from pipeline_lib.utils.text import text_table
 
 NONE = "–"
@@ -90,7 +90,7 @@ class ResultRow:
     paper_marks: list[int] = field(default_factory=list)
     """Footnotes on differences from the paper's setup."""
     caveat_marks: list[int] = field(default_factory=list)
-    """Footnotes on being no better than guessing, and on seeds that share a teacher."""
+    """Footnotes on being no better than guessing, on a failed distillation, and on seeds that share a teacher."""
     best: bool = False
 
     @property
@@ -108,7 +108,7 @@ class ResultRow:
         return "" if std is None else f"± {column.format(std)}"
 
     def interval(self, column: MetricColumn) -> str:
-        """Format a metric's CI in the first replicate."""
+        """Format a metric's CI."""
         return "–".join(map(column.format, self.result.interval(column.name)))
 
     def _reported(self, paper: PrintedNumbers) -> list[str]:
@@ -159,10 +159,10 @@ class Table:
 
 def result_tables(report: Report) -> list[Table]:
     """Build one table per dataset and protocol, with rows in the order of the spec."""
-    return [_table(results) for results in report.groups]
+    return [_table(report, results) for results in report.groups]
 
 
-def _table(results: Sequence[Result]) -> Table:
+def _table(report: Report, results: Sequence[Result]) -> Table:
     """Tabulate results of one dataset and protocol, with footnotes on rows that are not comparable."""
     first = results[0]
     replicates = [replicate for result in results for replicate in result.replicates]
@@ -197,6 +197,9 @@ def _table(results: Sequence[Result]) -> Table:
             )
             text = f"At chance{scope}: not significantly better than always guessing the most frequent class (95% CI)."
             row.caveat_marks.append(footnotes.mark(text))
+        failure = stem_failure(report, result.experiment)
+        if failure:
+            row.caveat_marks.append(footnotes.mark(failure))
         for source in result.experiment.shared_sources:
             text = (
                 f"Several seeds share one run of {source}, so ± and the confidence intervals leave out its variance. "

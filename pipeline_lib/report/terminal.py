@@ -1,13 +1,22 @@
 """Format a target's results for the terminal, as a run prints them at its end."""
 
+import re
+from pathlib import Path
+
 from pipeline_lib.artifacts.layout import Layout
+from pipeline_lib.artifacts.tables import read_table
+from pipeline_lib.config.distillations import DEFAULT_MODEL
 from pipeline_lib.config.job_specs import ReportSpec
+from pipeline_lib.config.registry import plugin_modules, plugin_sources
 from pipeline_lib.manifest.summarize import findings_text
-from pipeline_lib.report.collect import collect
+from pipeline_lib.report.collect import Report, collect
+from pipeline_lib.report.distillation import SCREEN_WIDTH, DistillationSummary
 from pipeline_lib.report.paper_tables.build import paper_text, paper_views
+from pipeline_lib.report.results import Result
 from pipeline_lib.report.results_table import costs_text, differences_text, results_text
 from pipeline_lib.report.training_inputs import training_inputs_text
-from pipeline_lib.utils.suggestions import suggest
+from pipeline_lib.tasks.files import PredictionsFile
+from pipeline_lib.utils.suggestions import suggest, suggested_folder
 
 
 def results_summary(spec: ReportSpec, layout: Layout, warning: str = "") -> str:
@@ -28,5 +37,64 @@ def results_summary(spec: ReportSpec, layout: Layout, warning: str = "") -> str:
     location = f"Report: {page}"
     if not page.is_file():
         location += f" (not yet written; run `{suggest('run', spec.target)}`)"
-    paragraphs = [*checks, training_inputs_text(report), *tables, costs_text(report), location, warning]
+    summary = DistillationSummary.of(report)
+    paragraphs = [*checks, training_inputs_text(report), *tables, costs_text(report)]
+    paragraphs += [summary.text() if summary else "", location, warning]
     return "\n\n".join(filter(None, paragraphs))
+
+
+def final_summary(spec: ReportSpec, layout: Layout, videos: Path | None = None) -> str:
+    """Format the end of a run: one screen for a distillation, and all results for any other target.
+
+    Args:
+        spec: The target's experiments and comparisons.
+        layout: The output root that holds their results.
+        videos: What the suggested ``predict`` command classifies. The default is one of the evaluated videos.
+    """
+    summary = DistillationSummary.of(collect(spec, layout.root)) if spec.models else None
+    if summary is None:
+        return results_summary(spec, layout)
+
+    commands = [] if spec.is_trial else model_commands(summary.report, summary.student, videos)
+    commands.append(suggest("results", spec.target))
+    page = layout.report(spec.name)
+    folder = suggested_folder()
+    if folder is not None:
+        page = folder / layout.root.name / page.relative_to(layout.root)
+    return "\n".join([summary.text(), "", *map(_wrap_command, commands), f"Report: {page}"])
+
+
+def _wrap_command(command: str) -> str:
+    """Break a long command between its arguments, so that it can still be pasted into a shell."""
+    lines = [" "]
+    for word in re.findall(r"""(?:'[^']*'|"[^"]*"|\S)+""", command):
+        if len(f"{lines[-1]} {word} \\") > SCREEN_WIDTH:
+            lines.append("   ")
+        lines[-1] += f" {word}"
+    return " \\\n".join(lines)
+
+
+def model_commands(report: Report, result: Result, videos: Path | None = None) -> list[str]:
+    """Suggest running a result's first model, by default on a video that it was evaluated on, and exporting it."""
+    replicate = result.replicates[0]
+    if videos is None:
+        manifest = read_table(report.layout.manifest(result.dataset), ["id", "path"]).to_pandas().set_index("id")
+        videos = manifest["path"].get(PredictionsFile(replicate.predictions).ids[0], "VIDEO")
+
+    model: str | Path | None = suggested_folder()
+    options: list[str | Path] = []
+    if model is None or report.spec.is_trial or result.name != report.spec.models.get(DEFAULT_MODEL):
+        model = result.name
+        if report.layout.root != Path("output"):
+            options += ["--root", report.layout.root]
+        if replicate.split != 1:
+            options += ["--split", str(replicate.split)]
+        if replicate.seed != 0:
+            options += ["--seed", str(replicate.seed)]
+        names = [result.name, *result.experiment.members]
+        networks = [entry.model for entry in report.spec.experiments if entry.name in names and entry.model]
+        for source in plugin_sources(*(module for name in networks for module in plugin_modules("model", name))):
+            options += ["--plugin", source]
+
+    predict = suggest("predict", model, str(videos), *options, with_config=False)
+    return [predict, suggest("export", model, *options, with_config=False)]

@@ -5,20 +5,22 @@ disclose. The descriptions come from the metadata of the weights, so they reflec
 an earlier phase is identified by the digest in that metadata, because its experiment may have been trained again since.
 """
 
+import math
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
+from itertools import product
 from pathlib import Path
 from typing import Any, NamedTuple
 
 from pipeline_lib.artifacts.checksums import digest
-from pipeline_lib.artifacts.layout import Layout
+from pipeline_lib.artifacts.layout import TRAINING_LOG, Layout
 from pipeline_lib.artifacts.ledger import Input, read_state
 from pipeline_lib.artifacts.provenance import Record, artifact_digest, read_metadata
 from pipeline_lib.artifacts.tables import read_table
 from pipeline_lib.config.experiments import IMPORTED, RANDOM
 from pipeline_lib.config.job_specs import ReportedExperiment
 from pipeline_lib.loading.index import kept_fraction
-from pipeline_lib.report.collect import Report, input_version
+from pipeline_lib.report.collect import Report, input_version, read_log
 from pipeline_lib.tasks.files import manifest_hash
 from pipeline_lib.utils.errors import counted
 
@@ -31,6 +33,8 @@ _METHODS = {
     "joint_detection": "supervised detection",
 }
 _SELF_SUPERVISED = ("stem_distillation", "modist", "flow_histograms")
+# On JHMDB, a stem with an error of 0.89 still gave a clear gain.
+_MAX_STEM_ERROR = 0.97
 
 
 @dataclass(frozen=True)
@@ -102,6 +106,27 @@ def teacher_phases(layout: Layout, phases: list[Phase]) -> list[Phase]:
         indirect = teacher_phases(layout, direct) if weights else []
         teachers += [teacher for teacher in indirect + direct if teacher not in teachers + phases]
     return teachers
+
+
+def stem_failure(report: Report, experiment: ReportedExperiment) -> str:
+    """Return a warning if phase 1 of any of an experiment's runs has not learned its teacher's features, or ""."""
+    final_errors = []
+    for split, seed in product(experiment.splits, experiment.seeds):
+        for phase in read_phases(report.layout, report.weights(experiment.name, split, seed)):
+            log = phase.weights.with_name(TRAINING_LOG) if phase.weights else None
+            if phase.objective["name"] != "stem_distillation" or log is None or not log.is_file():
+                continue
+            for name, errors in read_log(log).items():
+                if name in phase.objective["endpoints"]:
+                    final_errors.append(errors.tail(math.ceil(len(errors) / 10)).mean())
+
+    error = max(final_errors, default=0.0)
+    if error < _MAX_STEM_ERROR:
+        return ""
+    return (
+        f"Two-phase distillation has failed: phase 1 ended with a relative error of {error:.2f}, and predicting the "
+        "mean gives 1. Train longer, and check that the flow shows the action."
+    )
 
 
 class VideoCounts(NamedTuple):

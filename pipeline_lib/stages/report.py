@@ -29,6 +29,7 @@ def plan_job(jobs: JobContext, wildcards: Mapping[str, str]) -> JobPlan:
         "evaluation": folders_with(SCORES),
         "retrieval": folders_with(RETRIEVAL),
         "features": folders_with(FEATURES),
+        "timed": target if spec.models else None,
     }
     # A command-line argument is limited to 128 KiB, so values are hashed and defaults are omitted.
     return JobPlan(

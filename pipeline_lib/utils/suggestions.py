@@ -14,10 +14,22 @@ from typing import Any
 EXCLUDE_FROM_FINGERPRINT = True
 
 _VARIABLE = "FLOWDISTILL_CONFIG_OPTIONS"
+_FOLDER_VARIABLE = "FLOWDISTILL_TARGET_FOLDER"
 
 
 def _remembered() -> dict[str, Any]:
     return json.loads(os.environ[_VARIABLE]) if _VARIABLE in os.environ else {"folder": None, "options": []}
+
+
+def _options(configfiles: Iterable[Path], settings: Iterable[str]) -> list[str]:
+    options = []
+    for path in configfiles:
+        options += ["--configfile", str(path)]
+    for setting in settings:
+        # This answers the question about one edit, and must not also answer it for the next.
+        if not setting.startswith("after_code_edit="):
+            options += ["--set", setting]
+    return options
 
 
 def remember_config(configfiles: Iterable[Path], settings: Iterable[str], folder: Path | None = None) -> None:
@@ -28,13 +40,7 @@ def remember_config(configfiles: Iterable[Path], settings: Iterable[str], folder
         settings: The ``KEY=VALUE`` overrides.
         folder: The workflow's working folder, if it is not the user's. The files must then have absolute paths.
     """
-    options = []
-    for path in configfiles:
-        options += ["--configfile", str(path)]
-    for setting in settings:
-        # This answers the question about one edit, and must not also answer it for the next.
-        if not setting.startswith("after_code_edit="):
-            options += ["--set", setting]
+    options = _options(configfiles, settings)
     os.environ[_VARIABLE] = json.dumps({"folder": folder and str(folder), "options": options})
 
 
@@ -47,9 +53,28 @@ def remember_output(root: Path) -> None:
     os.environ[_VARIABLE] = json.dumps(config)
 
 
+def remember_folder(target: str, folder: Path, configfiles: Iterable[Path], settings: Iterable[str]) -> None:
+    """Make suggestions name a target by the folder of ``flowdistill distill``, which also holds its configuration.
+
+    Args:
+        target: The name that the folder replaces.
+        folder: The folder, as the user has named it.
+        configfiles: The files that the user has added to the folder's configuration.
+        settings: The ``KEY=VALUE`` overrides that the user has added.
+    """
+    options = _options(configfiles, settings)
+    os.environ[_FOLDER_VARIABLE] = json.dumps({"target": target, "folder": str(folder), "options": options})
+
+
+def suggested_folder() -> Path | None:
+    """Return the folder of ``remember_folder``, if there is one."""
+    return Path(json.loads(os.environ[_FOLDER_VARIABLE])["folder"]) if _FOLDER_VARIABLE in os.environ else None
+
+
 def forget_config() -> None:
-    """Undo ``remember_config``."""
+    """Undo ``remember_config`` and ``remember_folder``."""
     os.environ.pop(_VARIABLE, None)
+    os.environ.pop(_FOLDER_VARIABLE, None)
 
 
 def suggest(*words: str | Path, with_config: bool = True) -> str:
@@ -60,5 +85,12 @@ def suggest(*words: str | Path, with_config: bool = True) -> str:
         with_config: Whether the command reads the configuration, and so takes ``--configfile`` and ``--set``.
     """
     config = _remembered()
+    if _FOLDER_VARIABLE in os.environ:
+        # The folder's configuration has only absolute paths, so the command can stay in the user's working folder.
+        config["folder"] = None
+        named = json.loads(os.environ[_FOLDER_VARIABLE])
+        if named["target"] in words:
+            words = tuple(named["folder"] if word == named["target"] else word for word in words)
+            config["options"] = named["options"]
     command = shlex.join(["flowdistill", *map(str, words), *(config["options"] if with_config else [])])
     return f"cd {shlex.quote(config['folder'])} && {command}" if config["folder"] else command

@@ -55,6 +55,7 @@ set-resources:
   evaluate_run: {runtime: 120, mem_mb: "16000 * min(attempt, 3)", gpu: 1}
   retrieve: {runtime: 120, mem_mb: "16000 * min(attempt, 3)", gpu: 1}
   features: {runtime: 120, mem_mb: "16000 * min(attempt, 3)", gpu: 1}
+  time_inference: {runtime: 60, mem_mb: "16000 * min(attempt, 3)", gpu: 1}
   infer: {runtime: 120, mem_mb: "16000 * min(attempt, 3)", gpu: 1}   # predict and features with --profile
   embed: {runtime: 120, mem_mb: "16000 * min(attempt, 3)", gpu: 1}
   # Training memory does not grow with retries: most of them follow a time limit, and SLURM refuses more than a node has.

@@ -1,21 +1,27 @@
 """Run ``flowdistill distill`` on real clips, as docs/distill.md does."""
 
+import io
 import json
 import os
+import shlex
 import shutil
 import subprocess
 import sys
 from pathlib import Path
 
 import forkserver
+import numpy as np
 import pandas as pd
 import pytest
 import torch
 import torchvision
 from fake_gpus import pretend_gpus
+from scipy.special import softmax
 from simulated_gpu import environment
 
+from pipeline_lib.artifacts.checksums import read_checked_json
 from pipeline_lib.models.io import load_weights
+from pipeline_lib.tasks.classification.scores import ScoreFile
 
 pytestmark = pytest.mark.slow
 
@@ -33,11 +39,15 @@ def folder(media: Path, tmp_path: Path) -> Path:
     return tmp_path
 
 
-def distill(folder: Path, *words: str, python: str | None = None, **variables: str) -> str:
+def distill(folder: Path, *words: str, **options: str) -> str:
+    return flowdistill(folder, "distill", *words, "--cores", "2", **options)
+
+
+def flowdistill(folder: Path, *words: str, python: str | None = None, status: int = 0, **variables: str) -> str:
     variables.setdefault("PYTHONPATH", str(Path(__file__).parents[2]))
-    command = [python or forkserver.python(), "-m", "flowdistill", "distill", *words, "--cores", "2"]
+    command = [python or forkserver.python(), "-m", "flowdistill", *words]
     done = subprocess.run(command, cwd=folder, env=os.environ | variables, capture_output=True, text=True, check=False)
-    assert done.returncode == 0, done.stdout[-4000:] + done.stderr[-4000:]
+    assert done.returncode == status, done.stdout[-4000:] + done.stderr[-4000:]
     return done.stderr + done.stdout
 
 
@@ -46,27 +56,60 @@ def weights_files(folder: Path) -> dict[str, int]:
     return {path.parts[-3].removeprefix("distill_mine_"): path.stat().st_mtime_ns for path in paths}
 
 
-def test_a_table_gives_the_comparison_and_a_second_weight_trains_only_a_student(folder: Path) -> None:
-    words = [
-        "clips.csv",
-        "-o",
-        "run",
-        "--set",
-        "distillations.mine.overrides.steps=10",
-        "--set",
-        "datasets.mine.num_shards=1",
-    ]
-    text = distill(folder, *words, "--preset", "small")
+def test_a_table_gives_a_student_that_is_deployed_moved_and_updated(folder: Path) -> None:
+    text = distill(
+        folder, "clips.csv", "-o", "run", "--epochs", "30", "--set", "datasets.mine.num_shards=1", "--device", "cpu"
+    )
     first = weights_files(folder)
-    assert set(first) == {"teacher", "baseline", "d3d_distill_weight_1"}
-    assert "2 test" in text and "flowdistill fit" in text and "distill_mine_two_stream" in text
-    assert (folder / "run/output/evaluations/distill_mine_baseline/1-0/twelve_views_test/metrics.json").is_file()
-    assert (folder / "run/output/report/distill_mine.html").is_file()
+    assert set(first) == {"teacher", "baseline", "d3d_distill_weight_1", "stem", "two_phase"}
+    assert {path.name for path in folder.iterdir()} == {"clips", "clips.csv", "run"}
+    assert "2 test" in text and (folder / "run/output/report/distill_mine.html").is_file()
+    screen = text[text.rindex("Motion distillation") :].splitlines()
+    assert len(screen) <= 24 and max(map(len, screen)) <= 100
 
-    text = distill(folder, *words, "--distill-weight", "1,10")
-    second = weights_files(folder)
-    assert first.items() < second.items() and set(second) - set(first) == {"d3d_distill_weight_10"}
-    assert "distill_mine_d3d_distill_weight_10" in text
+    # The teacher has the smaller network, so it is slower only because its time includes the flow.
+    timings = read_checked_json(folder / "run/output/timings/distill_mine.json")["networks"]
+    assert timings["distill_mine_teacher"]["seconds"] > timings["distill_mine_baseline"]["seconds"] > 0
+
+    predict, export, results = (shlex.split(line)[1:] for line in screen if line.startswith("  flowdistill"))
+    assert "stale" not in flowdistill(folder, *predict, "-o", "predictions.csv") + flowdistill(folder, *results)
+    flowdistill(folder, *export)
+    videos = (folder / "run/held_out.txt").read_text().splitlines()
+    exported = subprocess.check_output([sys.executable, folder / "run/export/predict.py", *videos], text=True)
+    scores = ScoreFile(folder / "run/output/evaluations/distill_mine_student/1-0/twelve_views_test/scores.h5")
+    expected = [softmax(clips.logits, axis=1).mean(axis=0) for clips in scores.clips(scores.ids)]
+    for source, tolerance in ((folder / "predictions.csv", 0.001), (io.StringIO(exported), 0.01)):
+        table = pd.read_csv(source).pivot(index="video", columns="label", values="probability")
+        np.testing.assert_allclose(table.loc[videos, list(scores.classes)], expected, atol=tolerance)
+
+    elsewhere = folder / "elsewhere"
+    elsewhere.mkdir()
+    (folder / "run").rename(elsewhere / "run")
+    for command in ("status run", "estimate run", "verify run", "provenance run/d3d", "data check run", "gc run --yes"):
+        assert "stale" not in flowdistill(elsewhere, *command.split())
+
+    # The earlier options still apply, so only the new rows are trained.
+    assert "d3d_10" in distill(elsewhere, "run", "--distill-weight", "1,10", "--controls")
+    second = weights_files(elsewhere)
+    assert first.items() < second.items() and set(second) - set(first) == {"d3d_distill_weight_10", "undistilled"}
+
+    distill(elsewhere, "run", "--set", "experiments.distill_mine_teacher.overrides.dropout=0.1", "--dry-run")
+    assert "stale" in flowdistill(folder, "predict", "elsewhere/run", videos[0])
+    assert "stale" not in flowdistill(folder, "predict", "elsewhere/run/baseline", videos[0])
+
+    video = Path(videos[0]).rename(folder / "new.mp4")
+    shutil.rmtree(folder / "clips")
+    (folder / "clips.csv").unlink()
+    flowdistill(folder, "predict", "elsewhere/run", str(video))
+
+
+def test_options_that_the_workflow_refuses_are_not_saved(folder: Path) -> None:
+    torch.save(torchvision.models.video.r2plus1d_18().state_dict(), folder / "kinetics.pth")
+    words = ["clips", "-o", "run", "--preset", "small"]
+    assert "--preset gpu" in distill(folder, *words, "--init-from", "kinetics.pth", status=2)
+    distill(folder, *words, "--device", "cuda", status=1, CUDA_VISIBLE_DEVICES="")
+    text = (folder / "run/distill.yaml").read_text()
+    assert "kinetics" not in text and "cuda" not in text
 
 
 def test_the_gpu_preset_runs_as_a_trial_from_a_checkpoint_file(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -11,8 +11,6 @@ distill_presets:
     recipe: distill_gpu
     objective: {label_smoothing: 0.1}
     protocols: [ten_clips]
-    stem: {length: 0.4, overrides: {schedule: {lr: 0.001}}}
-    two_phase: {length: 0.6}
   small:
     description: small networks that train from scratch, for a CPU
     notes:
@@ -33,7 +31,6 @@ distillations:
   # The target `demo`. Only a fifth of the videos have labels, and the students also learn from the others.
   shapes:
     preset: small
-    two_phase: true
     train_fraction: 0.2
     unlabeled: true
     frame_format: short48_native

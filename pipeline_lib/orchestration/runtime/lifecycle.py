@@ -329,14 +329,14 @@ class Invocation:
         # `flowdistill run` prints the results itself, and a caller of Snakemake's Python API does not expect them.
         if not reports or WATCHER in os.environ or not self.flags.words:
             return ""
-        from pipeline_lib.report.terminal import results_summary
+        from pipeline_lib.report.terminal import final_summary
 
         paragraphs = []
         for name in reports:
             if self.reruns.pending([name]):
                 continue
             try:
-                paragraphs.append(results_summary(self.plan.report(Path(name).stem), self.plan.layout))
+                paragraphs.append(final_summary(self.plan.report(Path(name).stem), self.plan.layout))
             except UserError as error:
                 paragraphs.append(f"warning: The results of {self.plan.layout.root / name} cannot be shown. {error}")
         return "\n\n".join(paragraphs)

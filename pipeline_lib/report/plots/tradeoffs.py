@@ -1,5 +1,6 @@
 """Accuracy against MACs (Figure 4 of S3D-G and of R(2+1)D), clip length and clip count (R(2+1)D, Figure 5)."""
 
+import math
 import re
 from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
@@ -8,6 +9,7 @@ from matplotlib.axes import Axes
 
 from pipeline_lib.config.models import ModelConfig
 from pipeline_lib.report.collect import Report, primary_column
+from pipeline_lib.report.distillation import DistillationSummary
 from pipeline_lib.report.paper_tables.build import model_cost
 from pipeline_lib.report.plots import Plot
 from pipeline_lib.report.plotting import MIN_POINTS, RenderedPlot, add_legend, panel_figure, series_style, styled
@@ -166,7 +168,41 @@ def num_clips(report: Report) -> list[RenderedPlot]:
     return _draw(by_number(report), "clips of a video", "Accuracy vs. number of clips", "log")
 
 
+@styled
+def inference_time(report: Report) -> list[RenderedPlot]:
+    """Plot the accuracy of a distillation's models, with its 95% CI, against their time per video."""
+    summary = DistillationSummary.of(report)
+    rows = [row for row in summary.rows.values() if math.isfinite(row.milliseconds)] if summary else []
+    if summary is None or not rows:
+        return []
+
+    column = summary.column
+    figure = panel_figure((7.0, 3.2))
+    (axes,) = figure.axes
+    for index, row in enumerate(rows):
+        score = row.result.mean(column.name)
+        margins = [[column.factor * abs(end - score)] for end in row.result.interval(column.name)]
+        axes.errorbar(
+            row.milliseconds,
+            column.factor * score,
+            margins or None,
+            label=f"{row.name} (needs flow)" if row.needs_flow else row.name,
+            fillstyle="none" if row.needs_flow else "full",
+            linestyle="none",
+            markersize=8,
+            elinewidth=1,
+            capsize=3,
+            **series_style(index),
+        )
+    axes.set_xlabel(f"Time per video on {summary.timings['device']}, ms")
+    axes.set_ylabel(f"{summary.metric}, %")
+    axes.legend(loc="center left", bbox_to_anchor=(1, 0.5))
+    caption = "The bars are 95% CIs over videos. The intervals of the gains are paired, and also account for groups."
+    return [RenderedPlot(figure, "Accuracy vs. time per video", caption)]
+
+
 PLOTS = (
+    Plot("inference-time", "summary", "a finished target `distill_NAME`", inference_time),
     Plot("cost", "results", "three different networks with the same clip length and protocol", draw_cost),
     Plot("clip-length", "results", "a network that was trained and evaluated with three clip lengths", clip_length),
     Plot("num-clips", "results", "an experiment with three `protocols` that differ only in `num_clips`", num_clips),

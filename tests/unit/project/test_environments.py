@@ -58,6 +58,8 @@ def _training() -> list[str]:
         *evaluation_modules("s3dg_slim", "classification"),
         *ensemble_modules("classification"),
         *features_modules("s3dg_slim", "classification"),
+        "pipeline_lib.evaluation.timing",
+        *(module for method in METHODS for module in motion_modules(Motion(method=method))),
         "pipeline_lib.models.backbone",
         INCEPTION,
         RESNET,

@@ -6,8 +6,19 @@ from pathlib import Path
 import pytest
 import yaml
 
+from flowdistill.runs.distill_folder import DistillFolder
 from flowdistill.workflow.distill_config import updated_config, write_config
 from pipeline_lib.utils.errors import UserError
+
+
+def update(folder: Path, source: Path, video_folder: Path | None, settings: dict) -> str:
+    return updated_config(DistillFolder(folder), source, video_folder, [{"distillations": {"mine": settings}}])
+
+
+def save(folder: Path, source: Path, video_folder: Path | None, settings: dict) -> Path:
+    path = DistillFolder(folder).config_file
+    write_config(path, update(folder, source, video_folder, settings))
+    return path
 
 
 @pytest.fixture
@@ -20,12 +31,12 @@ def table(tmp_path: Path) -> Path:
 
 def test_edits_and_comments_survive_a_second_call(table: Path, tmp_path: Path) -> None:
     folder = tmp_path / "run"
-    path = write_config(folder, updated_config(folder, table, None, {"seeds": [0, 1]}))
+    path = save(folder, table, None, {"seeds": [0, 1]})
     edited = path.read_text().replace("overrides: {}", "overrides: {epochs: 5, schedule: {lr: 1e-3}}") + "# my note\n"
     path.write_text(edited.replace("videos: [", "videos: [/more, "))
     expected = yaml.safe_load(path.read_text())
 
-    text = updated_config(folder, table, None, {"distill_weight": [1.0, 10.0]})
+    text = update(folder, table, None, {"distill_weight": [1.0, 10.0]})
     expected["distillations"]["mine"]["distill_weight"] = [1.0, 10.0]
     assert yaml.safe_load(text) == expected
     assert text.count("#") == edited.count("#")
@@ -33,11 +44,11 @@ def test_edits_and_comments_survive_a_second_call(table: Path, tmp_path: Path) -
 
 def test_the_file_follows_moved_videos_and_a_moved_folder(table: Path, tmp_path: Path) -> None:
     folder = tmp_path / "run"
-    write_config(folder, updated_config(folder, table, None, {}))
+    save(folder, table, None, {})
     (folder / "output").mkdir()
     moved = folder.rename(tmp_path / "moved")
 
-    config = yaml.safe_load(updated_config(moved, table.parent, None, {}))
+    config = yaml.safe_load(update(moved, table.parent, None, {}))
     dataset = config["datasets"]["mine"]
     assert config["output"] == str(moved / "output")
     assert (dataset["format"], dataset["videos"], dataset.get("annotations")) == ("folder", [str(table.parent)], None)
@@ -45,10 +56,10 @@ def test_the_file_follows_moved_videos_and_a_moved_folder(table: Path, tmp_path:
 
 def test_a_copy_gets_its_own_results_and_a_renamed_table_keeps_its_videos(table: Path, tmp_path: Path) -> None:
     folder = tmp_path / "run"
-    write_config(folder, updated_config(folder, table, tmp_path / "videos", {}))
+    save(folder, table, tmp_path / "videos", {})
     copy = shutil.copytree(folder, tmp_path / "copy")
 
-    config = yaml.safe_load(updated_config(copy, table.rename(table.with_name("new.csv")), None, {}))
+    config = yaml.safe_load(update(copy, table.rename(table.with_name("new.csv")), None, {}))
     assert config["output"] == str(copy / "output")
     assert config["datasets"]["mine"]["videos"] == [str(tmp_path / "videos")]
 
@@ -56,4 +67,18 @@ def test_a_copy_gets_its_own_results_and_a_renamed_table_keeps_its_videos(table:
 def test_another_configuration_is_never_overwritten(table: Path, tmp_path: Path) -> None:
     (tmp_path / "distill.yaml").write_text("datasets: {other: {format: folder}}\n")
     with pytest.raises(UserError, match=r"distill\.yaml"):
-        updated_config(tmp_path, table, None, {})
+        update(tmp_path, table, None, {})
+
+
+def test_the_latest_length_replaces_the_earlier_one(table: Path, tmp_path: Path) -> None:
+    save(tmp_path / "run", table, None, {"overrides": {"steps": 50, "dropout": 0.1}})
+    config = yaml.safe_load(update(tmp_path / "run", table, None, {"overrides": {"epochs": 3}}))
+    assert config["distillations"]["mine"]["overrides"] == {"dropout": 0.1, "epochs": 3}
+
+
+def test_files_are_saved_with_absolute_paths_but_names_are_kept(table: Path, tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    for name, expected in (("start.pth", str(tmp_path / "start.pth")), ("random", "random")):
+        Path(name).touch()
+        config = yaml.safe_load(update(Path("run"), table, None, {"init_from": name}))
+        assert config["distillations"]["mine"]["init_from"] == expected

@@ -8,6 +8,7 @@ from fake_gpus import pretend_gpus
 from pipeline_lib.config.training import merged
 from pipeline_lib.orchestration.distill_targets import remember_presets
 from pipeline_lib.orchestration.plan import Plan, load_plan
+from pipeline_lib.planning.replicate import with_sources
 from pipeline_lib.utils.errors import UserError
 
 TARGET = "distill_mine"
@@ -39,7 +40,7 @@ def identities(plan: Plan) -> dict[str, Any]:
 
 def test_a_dataset_needs_no_settings_to_get_the_papers_comparison(plan_with):
     plan = plan_with(hardware={"device": "cpu"}, datasets={"mine": {"num_splits": 3}})
-    teacher, baseline, student, ensemble = map(plan.replicate, plan.experiments_of(TARGET))
+    _, baseline, _, student, teacher, ensemble = map(plan.replicate, plan.experiments_of(TARGET))
 
     assert (teacher.trained.modality, baseline.trained.modality, student.trained.modality) == ("flow", "rgb", "rgb")
     assert student.teacher == teacher and baseline.teacher is None
@@ -51,19 +52,38 @@ def test_a_dataset_needs_no_settings_to_get_the_papers_comparison(plan_with):
 @pytest.mark.parametrize("preset", ["small", "gpu"])
 @pytest.mark.parametrize("overrides", [{}, {"epochs": 7}, {"steps": 1000}, {"epochs": 500, "min_steps": 0}])
 def test_the_students_get_as_many_steps_as_the_baseline(plan_with, preset, overrides):
-    plan = plan_with({"preset": preset, "two_phase": True, "overrides": overrides})
+    plan = plan_with({"preset": preset, "overrides": overrides})
     if "epochs" in overrides:
         batch_size = plan.replicate(f"{TARGET}_baseline").recipe.global_batch_size
         assert steps(plan, "baseline", batch_size) == overrides["epochs"]
     for num_videos in (20, 250, 9537):
         baseline = steps(plan, "baseline", num_videos)
         assert steps(plan, "d3d_distill_weight_1", num_videos) == baseline
-        assert steps(plan, "stem", num_videos) + steps(plan, "two_phase", num_videos) == pytest.approx(baseline, abs=1)
+        if preset == "small":
+            both_phases = steps(plan, "stem", num_videos) + steps(plan, "two_phase", num_videos)
+            assert both_phases == pytest.approx(baseline, abs=1)
+
+
+@pytest.mark.parametrize(
+    "settings", [{"preset": "small"}, {"preset": "gpu"}, {"preset": "small", "model": {"name": "r2d_18"}}]
+)
+def test_the_control_is_the_default_student_without_flow_and_with_all_its_steps(plan_with, settings):
+    plan = plan_with(settings | {"controls": True, "overrides": {"epochs": 40}})
+    student, control = (plan.replicate(f"{TARGET}_{role}") for role in ("student", "control"))
+    assert [member.trained.modality for member in student.members] == ["rgb", "rgb"]
+    assert student.members[1].model.name == "motion_net_small"
+    for ours, theirs in zip(student.members, control.members, strict=True):
+        assert (ours.model, ours.recipe.sampling) == (theirs.model, theirs.recipe.sampling)
+
+    trainings = [with_sources(model.members) for model in (student, control)]
+    assert [any(training.reads_motion for training in chain) for chain in trainings] == [True, False]
+    totals = [sum(training.recipe.in_steps(400).num_steps for training in chain) for chain in trainings]
+    assert totals[0] == pytest.approx(totals[1], abs=2)
 
 
 def test_further_rows_and_seeds_change_none_of_the_existing_trainings(plan_with):
     before = identities(plan_with({"preset": "small"}))
-    after = identities(plan_with({"preset": "small", "distill_weight": [10, 1], "seeds": [0, 1], "two_phase": True}))
+    after = identities(plan_with({"preset": "small", "distill_weight": [10, 1], "seeds": [0, 1], "controls": True}))
     assert len(after) == 10 and before.items() <= after.items()
 
 
@@ -72,7 +92,7 @@ def test_further_rows_and_seeds_change_none_of_the_existing_trainings(plan_with)
     "model", ["motion_net_large", "torchvision/mc3_18", "s3dg_slim", "r2d_18", "torchvision/mvit_v2_s"]
 )
 def test_every_kind_of_model_gets_clips_that_suit_it_and_its_teacher(plan_with, preset, model):
-    plan = plan_with({"preset": preset, "model": {"name": model}, "two_phase": True})
+    plan = plan_with({"preset": preset, "model": {"name": model}})
     for role in ("teacher", "baseline", "d3d_distill_weight_1"):
         replicate = plan.replicate(f"{TARGET}_{role}")
         assert replicate.trained.model.name == model
@@ -83,14 +103,17 @@ def test_every_kind_of_model_gets_clips_that_suit_it_and_its_teacher(plan_with, 
 
 
 def test_every_model_can_be_compared_on_the_test_subset(plan_with):
-    plan = plan_with({"preset": "small", "two_phase": True, "subset": "test"})
+    plan = plan_with({"preset": "small", "subset": "test"})
     replicates = plan.replicates(*plan.experiments_of(TARGET))
     protocols = [plan.configuration.protocols[name] for replicate in replicates for name in replicate.entry.protocols]
-    assert [protocol.subset for protocol in protocols] == 5 * ["test"]
+    assert [protocol.subset for protocol in protocols] == 6 * ["test"]
 
 
 def test_the_gpu_preset_starts_both_streams_from_kinetics(plan_with):
-    starts = {identity["init_from"] for identity in identities(plan_with({"preset": "gpu"})).values()}
+    plan = plan_with({"preset": "gpu"})
+    starts = {
+        plan.replicate(plan.distilled_models(TARGET)[name]).first_weights for name in ("teacher", "baseline", "d3d")
+    }
     assert starts == {"imported/torchvision/r2plus1d_18"}
 
 

@@ -1,5 +1,6 @@
 """Test that a report lists each model's inputs, and counts all phases in a student's cost."""
 
+import json
 from pathlib import Path
 
 from packed_set import make_packed_set, tiny_teacher, tiny_training
@@ -10,7 +11,7 @@ from pipeline_lib.config.job_specs import ReportedExperiment, ReportSpec
 from pipeline_lib.models.io import save_weights
 from pipeline_lib.report.collect import Report
 from pipeline_lib.report.results_table import cost_cells
-from pipeline_lib.report.training_inputs import count_videos, read_phases, training_inputs
+from pipeline_lib.report.training_inputs import count_videos, read_phases, stem_failure, training_inputs
 
 
 def test_a_students_cost_includes_both_phases_and_lists_teacher_and_flow_separately(tmp_path: Path) -> None:
@@ -37,3 +38,11 @@ def test_a_students_cost_includes_both_phases_and_lists_teacher_and_flow_separat
     phases = read_phases(layout, layout.weights("student", 1, 0))
     assert [count_videos(report, phase) for phase in phases] == [(0, 16), (4, 0)]
     assert training_inputs(report)["student"].method == "two-phase distillation"
+
+    # Only the end of phase 1 decides whether it has failed.
+    for final_error, has_failed in ((0.89, False), (1.16, True)):
+        entries = [
+            {"step": step, "Mixed_3b": error, "total": 5.0} for step, error in enumerate([3.0, 0.5, final_error])
+        ]
+        layout.training_log("stem", 1, 0).write_text("\n".join(map(json.dumps, entries)))
+        assert bool(stem_failure(report, experiment)) == has_failed

@@ -1,0 +1,194 @@
+"""Find the configuration, the results and the models in an output folder of ``flowdistill distill``.
+
+The folder holds ``distill.yaml``, and the workflow's output root in ``output``. ``FOLDER`` names its target or its
+default student, and ``FOLDER/baseline`` names another model.
+"""
+
+import logging
+from collections.abc import Sequence
+from dataclasses import dataclass
+from functools import cached_property
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from flowdistill.runs.trust import check_plugins
+from pipeline_lib.artifacts.atomic import write_bytes
+from pipeline_lib.artifacts.layout import Layout
+from pipeline_lib.config.distillations import DEFAULT_MODEL, PREFIX, DistillConfig
+from pipeline_lib.config.errors import parsed
+from pipeline_lib.config.merge import read_yaml
+from pipeline_lib.utils.errors import UserError
+from pipeline_lib.utils.platforms import shell_command
+from pipeline_lib.utils.suggestions import remember_config, remember_folder
+
+if TYPE_CHECKING:
+    from pipeline_lib.orchestration.plan import Plan
+
+logger = logging.getLogger(__name__)
+
+EXCLUDE_FROM_FINGERPRINT = True
+
+DATASET = "mine"
+TARGET = PREFIX + DATASET
+FILE_NAME = "distill.yaml"
+
+
+@dataclass(frozen=True)
+class DistillFolder:
+    """An output folder of ``flowdistill distill``.
+
+    Attributes:
+        path: The folder, as the user has named it.
+        part: What the user has named in it, such as ``baseline`` in ``FOLDER/baseline``, or "".
+    """
+
+    path: Path
+    part: str = ""
+
+    @classmethod
+    def find(cls, name: str | Path) -> "DistillFolder | None":
+        """Interpret ``FOLDER`` or ``FOLDER/NAME``. Return None for anything else, including files in the folder."""
+        path = Path(name)
+        if (path / FILE_NAME).is_file():
+            return cls(path)
+        if (path.parent / FILE_NAME).is_file() and str(name) != path.name and not path.exists():
+            return cls(path.parent, path.name)
+        return None
+
+    @property
+    def config_file(self) -> Path:
+        """The path of the configuration."""
+        return self.path / FILE_NAME
+
+    @property
+    def layout(self) -> Layout:
+        """The workflow's results. They move with the folder, whatever path the configuration has recorded."""
+        return Layout(self.path.resolve() / "output")
+
+    @cached_property
+    def values(self) -> dict[str, Any]:
+        """The unvalidated contents of the configuration."""
+        values = read_yaml(self.config_file)
+        for section in ("datasets", "distillations"):
+            if not isinstance(values.get(section), dict) or not isinstance(values[section].get(DATASET), dict):
+                raise UserError(
+                    f"{self.config_file} has no {section}.{DATASET}, which `flowdistill distill` needs. Restore it, "
+                    f"or run the file's own target with `flowdistill run TARGET --configfile {self.config_file}`."
+                )
+        return values
+
+    @cached_property
+    def settings(self) -> DistillConfig:
+        """The settings of the distillation."""
+        values = self.values["distillations"][DATASET]
+        return parsed(DistillConfig, values, f"{self.config_file}: distillations.{DATASET}")
+
+    @property
+    def plugins(self) -> list[str]:
+        """The plug-ins that the configuration names. They may not have been approved."""
+        plugins = self.values.get("plugins")
+        return list(map(str, plugins)) if isinstance(plugins, list) else []
+
+    def approved_plugins(self) -> list[str]:
+        """Return the plug-ins. Raise ``UserError`` unless the user has run or approved them on this machine."""
+        check_plugins(self.path, self.plugins)
+        return self.plugins
+
+    @property
+    def update_command(self) -> str:
+        """The command that brings the folder up to date."""
+        return shell_command(["flowdistill", "distill", str(self.path)])
+
+    def experiment(self) -> str:
+        """Return the experiment of the named model, which is the default student unless ``part`` names another."""
+        models = self.settings.models(DATASET)
+        name = self.part or DEFAULT_MODEL
+        if name not in models:
+            raise UserError(f"{self.path} has no file or model `{name}`. Its models are {', '.join(models)}.")
+        return models[name]
+
+    def target(self) -> str:
+        """Return the workflow's name for the whole folder, or for the model or stage that ``part`` names."""
+        from pipeline_lib.orchestration.jobs import STAGE_RULES
+
+        if self.part in STAGE_RULES and self.part not in self.settings.models(DATASET):
+            return f"{TARGET}/{self.part}"
+        return self.experiment() if self.part else TARGET
+
+    def replicate(self, split: int | None = None, seed: int | None = None) -> tuple[str, int, int]:
+        """Return the experiment, split and seed of the named model. The defaults are the first configured ones.
+
+        Raises:
+            UserError: If there is no such model, or if it has not been evaluated yet.
+        """
+        split = (self.settings.splits or [1])[0] if split is None else split
+        seed = self.settings.seeds[0] if seed is None else seed
+        if not self.layout.evaluated(self.experiment(), split, seed):
+            raise UserError(
+                f"{self.path} has no finished `{self.part or DEFAULT_MODEL}` for split {split} and seed {seed}. "
+                f"`{self.update_command}` trains the splits and seeds that {self.config_file} lists."
+            )
+        return self.experiment(), split, seed
+
+    def remember(self, configfiles: Sequence[Path] = (), settings: Sequence[str] = ()) -> None:
+        """Make the commands that messages suggest name this folder, with the user's further options."""
+        remember_config([self.config_file, *configfiles], [f"output={self.layout.root}", *settings])
+        remember_folder(TARGET, self.path, configfiles, settings)
+
+    def plan(self, configfiles: Sequence[Path] = (), settings: Sequence[str] = ()) -> "Plan":
+        """Load the folder's configuration, with further files and ``KEY=VALUE`` overrides on top.
+
+        Raises:
+            UserError: If it is invalid, or names a plug-in that has not been approved on this machine.
+        """
+        from pipeline_lib.orchestration.load_config import library_project
+        from pipeline_lib.orchestration.plan import load_plan
+
+        self.approved_plugins()
+        files = [self.config_file, *configfiles]
+        return load_plan(library_project(), files, {"output": str(self.layout.root)}, settings, [TARGET])
+
+    def scores(self) -> Path:
+        """Return the predictions behind the named model's row of the table, for its first split and seed."""
+        replicate = self.plan().replicate(*self.replicate())
+        return replicate.scores(replicate.entry.protocols[0])
+
+    def list_held_out_videos(self, plan: "Plan") -> Path | None:
+        """Write the paths of the videos on which the default student was evaluated, and return that file.
+
+        Returns:
+            None if the clips are parts of longer videos, which ``predict`` would classify as a whole.
+        """
+        from pipeline_lib.artifacts.tables import read_table
+        from pipeline_lib.tasks.files import PredictionsFile
+
+        student = plan.replicate(self.experiment())
+        ids = PredictionsFile(student.scores(student.entry.protocols[0])).ids
+        videos = read_table(plan.layout.manifest(DATASET)).to_pandas().set_index("id").loc[list(ids)]
+
+        path = self.path / "held_out.txt"
+        if videos["start"].notna().any():
+            path.unlink(missing_ok=True)
+            return None
+        write_bytes(path, "".join(f"{video}\n" for video in videos["path"]).encode())
+        return path
+
+    def warn_if_stale(self, split: int | None, seed: int | None) -> None:
+        """Log a warning if the named model does not match the folder's configuration, its videos or the code."""
+        from pipeline_lib.orchestration.status import quick_reruns, stale_reason
+
+        name = self.path / self.part
+        replicate = self.replicate(split, seed)
+        try:
+            reruns = quick_reruns(self.plan())
+            metrics = reruns.plan.replicate(*replicate).metrics[0]
+            pending = reruns.in_order(reruns.pending([reruns.jobs.name(metrics)]))
+        except UserError as error:
+            logger.warning(f"It could not be checked whether {name} is up to date: {str(error).splitlines()[0]}")
+            return
+
+        # Frames or flow that `gc` has deleted come first, but are not the cause.
+        cause = next((job for job in pending if reruns.decide(job).action != "lazy"), None)
+        if cause is not None:
+            reason = f"{cause.rpartition('/')[0]}: {stale_reason(reruns, cause)}"
+            logger.warning(f"warning: {name} is stale ({reason}). To update it, run `{self.update_command}`.")

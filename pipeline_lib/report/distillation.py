@@ -1,0 +1,216 @@
+"""Summarize a distillation: the accuracy and inference time of each model, a conclusion, and the caveats to it."""
+
+import math
+import textwrap
+from collections.abc import Iterator
+from dataclasses import dataclass
+from functools import cached_property
+
+from pipeline_lib.artifacts.checksums import read_checked_json
+from pipeline_lib.config.distillations import DEFAULT_MODEL, SWEPT_KEY
+from pipeline_lib.config.experiments import member_name
+from pipeline_lib.manifest.summarize import SPLIT_CHECKS, one_line
+from pipeline_lib.metrics.intervals import MIN_REPLICATES
+from pipeline_lib.report.collect import Comparison, Report, primary_column
+from pipeline_lib.report.results import Result, load_presentation
+from pipeline_lib.report.training_inputs import stem_failure, training_inputs
+from pipeline_lib.utils.errors import counted
+from pipeline_lib.utils.suggestions import suggested_folder
+from pipeline_lib.utils.text import text_table
+
+SCREEN_WIDTH = 100
+
+
+@dataclass(frozen=True)
+class ModelRow:
+    """One model of a distillation.
+
+    Attributes:
+        name: Its short name, such as ``baseline``.
+        gain: Its comparison with the baseline.
+        milliseconds: The time from a video file to its scores, or NaN if that has not been measured.
+    """
+
+    name: str
+    result: Result
+    gain: Comparison | None
+    milliseconds: float
+
+    @property
+    def description(self) -> str:
+        """What kind of model this is."""
+        experiment = self.result.experiment
+        if SWEPT_KEY in experiment.swept:
+            return f"D3D, λ = {experiment.swept[SWEPT_KEY]:g}"
+        return textwrap.shorten(experiment.description, 30, placeholder="…")
+
+    @property
+    def needs_flow(self) -> bool:
+        """Whether inference computes optical flow."""
+        return "flow" in self.result.experiment.modality
+
+
+def _interval_text(comparison: Comparison | None) -> str:
+    if comparison is None or comparison.difference is None:
+        return ""
+    difference = comparison.difference
+    mean, low, high = map(comparison.column.signed, (difference.mean, difference.low, difference.high))
+    return f"{mean} ({low} to {high})"
+
+
+def _direction(comparison: Comparison | None) -> int:
+    """Return 1 for a significant gain, -1 for a significant loss, and 0 otherwise."""
+    verdict = "" if comparison is None else comparison.verdict
+    return verdict.startswith("better") - verdict.startswith("worse")
+
+
+class DistillationSummary:
+    """The answer of a target ``distill_NAME``, for the terminal and for the top of its report."""
+
+    def __init__(self, report: Report, student: Result) -> None:
+        self.report = report
+        self.student = student
+        self.column = primary_column(student)
+        self.metric = "top-1" if self.column.name == "video_top1" else self.column.label
+
+        path = report.layout.timings(report.spec.name)
+        self.timings = read_checked_json(path) if path.is_file() else {"networks": {}}
+
+    @classmethod
+    def of(cls, report: Report) -> "DistillationSummary | None":
+        """Summarize a report, or return None if it has no evaluated default student."""
+        student = report.result(report.spec.models.get(DEFAULT_MODEL, ""))
+        return None if student is None else cls(report, student)
+
+    @cached_property
+    def rows(self) -> dict[str, ModelRow]:
+        """The models by short name, under the protocol with which they are deployed."""
+        rows = {}
+        for name, experiment in self.report.spec.models.items():
+            result = self.report.result(experiment)
+            if result is not None:
+                rows[name] = ModelRow(name, result, self._comparison(result, "baseline"), self._milliseconds(result))
+        return rows
+
+    def _comparison(self, result: Result, other: str) -> Comparison | None:
+        for comparison in self.report.comparisons:
+            if comparison.first is result and comparison.second.name == self.report.spec.models.get(other):
+                return comparison
+        return None
+
+    def _milliseconds(self, result: Result) -> float:
+        """Add up the time of a model's networks. Those that share a frame format decode the video only once."""
+        names = [member_name(member)[0] for member in result.experiment.members] or [result.name]
+        networks = [self.timings["networks"].get(name) for name in names]
+        if None in networks:
+            return math.nan
+        frame_formats = {network["frame_format"] for network in networks}
+        decoding = sum(self.timings["decoding"][name] for name in frame_formats)
+        return float(1000 * (decoding + sum(network["seconds"] for network in networks)))
+
+    @property
+    def header(self) -> list[str]:
+        """The column titles of ``cells``."""
+        return ["model", "", "flow", f"{self.metric} %", "gain (95% CI)", "ms/video"]
+
+    @property
+    def cells(self) -> list[list[str]]:
+        """The formatted table, with one row per model."""
+        cells = []
+        for row in self.rows.values():
+            flow = "yes" if row.needs_flow else "no"
+            score = self.column.format(row.result.mean(self.column.name))
+            time = "–" if math.isnan(row.milliseconds) else f"{row.milliseconds:,.0f}"
+            cells.append([row.name, row.description, flow, score, _interval_text(row.gain), time])
+        return cells
+
+    @property
+    def legend(self) -> str:
+        """What the gain and the time were measured on."""
+        text = f"The gain is over the baseline, on {counted(self.student.num_videos, 'held-out video')}."
+        baseline = self.timings["networks"].get(self.report.spec.models["baseline"])
+        if baseline is None:
+            return text
+        decoding = 1000 * self.timings["decoding"][baseline["frame_format"]]
+        device = self.timings["device"]
+        return f"{text} The time is for {device}, and includes any flow and {decoding:,.0f} ms of decoding."
+
+    @property
+    def conclusion(self) -> str:
+        """One sentence about the default student, which credits distillation only with a gain over the control."""
+        gain = _direction(self._comparison(self.student, "baseline"))
+        control = self._comparison(self.student, "control")
+        num_seeds = len(self.student.experiment.seeds)
+        subject = f"With {counted(num_seeds, 'seed')}, the student" if num_seeds < MIN_REPLICATES else "The student"
+
+        if gain < 0:
+            return f"{subject} is less accurate than the baseline, so distillation did not help."
+        if gain == 0:
+            return f"{subject} does not differ significantly from the baseline."
+        if control is None:
+            option = "--controls" if suggested_folder() else "the setting `controls: true`"
+            return (
+                f"{subject} beats the baseline, but it is also larger and trains longer, so add {option} to test "
+                "whether distillation is the reason."
+            )
+        lead = _interval_text(control)
+        if _direction(control) > 0:
+            return f"{subject} beats the baseline, and the control by {lead}, so distillation helped."
+        return (
+            f"{subject} beats the baseline, but its gain over the control is {lead}, so this run does not show that "
+            "distillation helped."
+        )
+
+    @cached_property
+    def caveats(self) -> list[str]:
+        """The facts that change how the conclusion should be read."""
+        if self.report.spec.is_trial:
+            return ["This was only a trial with shortened trainings, so the accuracies mean nothing."]
+        return [*self._training_caveats(), *self._data_caveats()]
+
+    def _training_caveats(self) -> Iterator[str]:
+        presentation = load_presentation(self.student.task)
+        at_chance = []
+        for name, row in self.rows.items():
+            if all(presentation.is_at_chance(replicate.metrics) for replicate in row.result.replicates):
+                at_chance.append(name)
+        if len(at_chance) == len(self.rows):
+            yield "No model is significantly above chance. Train longer, or evaluate on more videos."
+        elif at_chance:
+            yield f"These models are not significantly above chance: {', '.join(at_chance)}."
+
+        two_phase = self.rows.get("two_phase")
+        failure = stem_failure(self.report, two_phase.result.experiment) if two_phase else ""
+        if failure:
+            yield failure
+
+        inputs = training_inputs(self.report)
+        motion, baseline = (inputs.get(self.report.spec.models[name]) for name in ("two_phase", "baseline"))
+        if motion and baseline and motion.num_videos > baseline.num_videos > 0:
+            yield f"The distilled models saw {motion.num_videos:,} videos, and the others only {baseline.num_videos:,}."
+
+    def _data_caveats(self) -> Iterator[str]:
+        findings = self.report.datasets[self.student.dataset].findings
+        doubts = [finding for finding in findings if finding.level == "warning" and finding.check in SPLIT_CHECKS]
+        if doubts:
+            text = textwrap.shorten(one_line(doubts[0].found), 230, placeholder=" …")
+            yield f"{text} See the data checks in the report."
+
+        num_unusable = self.student.counts.get("listed", 0) - self.student.num_videos
+        if num_unusable > 0:
+            yield f"The table leaves out {counted(num_unusable, 'held-out video')} that could not be used."
+
+        first, *others = self.student.replicates
+        if others:
+            score = self.column.format(self.student.values(self.column.name)[0])
+            yield (
+                f"The table averages {len(others) + 1} runs. The commands use split {first.split} and seed "
+                f"{first.seed}, where the student has {score}%."
+            )
+
+    def text(self) -> str:
+        """Format the table, the conclusion and the caveats within ``SCREEN_WIDTH`` columns."""
+        lines = [self.report.spec.title, text_table(self.header, self.cells, left=(0, 1, 2))]
+        lines += [textwrap.fill(self.legend, SCREEN_WIDTH), "", textwrap.fill(self.conclusion, SCREEN_WIDTH)]
+        lines += [textwrap.fill(f"- {caveat}", SCREEN_WIDTH, subsequent_indent="  ") for caveat in self.caveats]
+        return "\n".join(lines)

@@ -1,0 +1,90 @@
+"""Test how a folder of ``flowdistill distill`` names its models, and which options it refuses to save."""
+
+from pathlib import Path
+
+import pytest
+import yaml
+
+from flowdistill import load_model
+from flowdistill.cli.app import run
+from flowdistill.runs.distill_folder import DistillFolder
+from flowdistill.workflow.distill_config import updated_config, write_config
+from pipeline_lib.utils.errors import UserError
+
+
+@pytest.fixture
+def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> DistillFolder:
+    """Return the configured folder ``d3d`` in the working folder. Its videos are empty files."""
+    monkeypatch.chdir(tmp_path)
+    for label in ("jump", "run"):
+        Path("clips", label).mkdir(parents=True)
+        for name in "abcde":
+            Path("clips", label, f"{label}{name}.mp4").touch()
+    settings = {"preset": "small", "distill_weight": [0.5, 10], "seeds": [3, 1], "controls": True}
+    folder = DistillFolder(Path("d3d"))
+    write_config(
+        folder.config_file, updated_config(folder, Path("clips"), None, [{"distillations": {"mine": settings}}])
+    )
+    return folder
+
+
+def test_short_names_lead_to_the_planned_experiments_in_a_moved_folder(folder: DistillFolder) -> None:
+    moved = folder.path.rename("moved")
+    plan = DistillFolder.find(moved).plan()
+    assert plan.layout.root == moved.resolve() / "output"
+
+    def replicate(name: str):
+        return plan.replicate(DistillFolder.find(moved / name).experiment())
+
+    assert replicate("").members == [replicate("baseline"), replicate("two_phase")]
+    assert [replicate(name).objective.distill_weight for name in ("d3d", "d3d_10")] == [0.5, 10]
+    assert DistillFolder.find(moved / "flow").target() == "distill_mine/flow"
+    assert DistillFolder.find(moved / "distill.yaml") is None
+    with pytest.raises(UserError, match="baseline"):
+        load_model(moved / "base")
+    with pytest.raises(UserError, match=r"seed 3.*distill moved"):
+        load_model(moved)
+
+
+@pytest.mark.parametrize(
+    ("options", "remedy"),
+    [
+        ("--epoch 3", "--epochs"),
+        ("--cores", "--cores"),
+        ("--set epochs=3", r"overrides\.epochs=3"),
+        ("--set output=elsewhere", "--output"),
+        ("--epochs 3 --lr -1", "lr"),
+        ("--epochs 3 --model r3d18", "r3d_18"),
+        # This is refused only after the file has been written.
+        ("--epochs 3 --list-untracked", "gc"),
+    ],
+)
+def test_a_rejected_command_saves_nothing(folder: DistillFolder, options: str, remedy: str) -> None:
+    before = folder.config_file.read_text()
+    with pytest.raises(UserError, match=remedy):
+        run(["distill", "d3d", *options.split()])
+    assert folder.config_file.read_text() == before
+
+
+def test_accepted_options_reach_the_recipes_of_the_next_call(folder: DistillFolder) -> None:
+    options = (
+        "--epochs 8 --lr 0.012 --batch-size 4 --folds 2 --device cpu --set datasets.mine.horizontal_flip=forbidden"
+    )
+    assert run(["distill", "d3d", *options.split(), "--set", "trial=true", "--dry-run"]) == 0
+
+    plan = DistillFolder(folder.path).plan()
+    baseline = plan.replicate("distill_mine_baseline", split=2).training
+    assert (baseline.recipe.epochs, baseline.recipe.schedule.lr, baseline.recipe.global_batch_size) == (8, 0.012, 4)
+    assert (baseline.hardware.device, baseline.horizontal_flip) == ("cpu", "forbidden")
+    teacher = plan.replicate("distill_mine_teacher").recipe
+    assert (teacher.epochs, teacher.schedule.lr) == (4, 0.006)
+
+
+@pytest.mark.parametrize("command", ["predict d3d clips", "export d3d/baseline", "results d3d", "gc d3d", "run d3d"])
+def test_a_folder_from_somebody_else_runs_no_code(folder: DistillFolder, command: str) -> None:
+    plugin = folder.path.absolute() / "foreign.py"
+    plugin.write_text("open('executed', 'w').close()\n")
+    folder.config_file.write_text(yaml.safe_dump(folder.values | {"plugins": [str(plugin)]}))
+    with pytest.raises(UserError, match="flowdistill trust"):
+        run(command.split())
+    assert not Path("executed").exists()

@@ -1,0 +1,120 @@
+"""Test the summary of a distillation, on score files whose accuracies are known."""
+
+import shlex
+from collections.abc import Callable
+from pathlib import Path
+
+import numpy as np
+import pytest
+from report_tree import reported
+
+from pipeline_lib.artifacts.checksums import write_checked_json
+from pipeline_lib.artifacts.layout import Layout
+from pipeline_lib.config.job_specs import ReportSpec
+from pipeline_lib.metrics.intervals import wilson_interval
+from pipeline_lib.report.collect import DatasetSummary, Report
+from pipeline_lib.report.distillation import DistillationSummary
+from pipeline_lib.report.plots.tradeoffs import inference_time
+from pipeline_lib.report.results import EvaluatedReplicate, Result
+from pipeline_lib.report.terminal import _wrap_command
+from pipeline_lib.tasks.classification.metrics import compute_metrics
+from pipeline_lib.tasks.classification.scores import ClipScores, LabeledVideo, write_scores
+
+NUM_VIDEOS = 100
+CLASSES = ("a", "b", "c", "d")
+MEMBERS = {
+    "student": ["baseline", "two_phase"],
+    "control": ["baseline", "other"],
+    "two_stream": ["baseline", "teacher"],
+}
+TIMINGS = {
+    "device": "one CPU core",
+    "decoding": {"large": 0.1, "small": 0.05},
+    "networks": {
+        "baseline": {"frame_format": "large", "seconds": 0.4},
+        "teacher": {"frame_format": "large", "seconds": 2.0},
+        "two_phase": {"frame_format": "small", "seconds": 0.01},
+    },
+}
+Summarize = Callable[..., DistillationSummary]
+
+
+def evaluated(layout: Layout, name: str, split: int, num_correct: int) -> EvaluatedReplicate:
+    """Write the scores of a model that is right on the first ``num_correct`` videos of a split."""
+    videos = [LabeledVideo(f"{split}/{row:03d}", "validation", (CLASSES[row % 4],)) for row in range(NUM_VIDEOS)]
+    logits = np.eye(4, dtype=np.float32)[[(row + (row >= num_correct)) % 4 for row in range(NUM_VIDEOS)]]
+    clips = (ClipScores(np.array([0]), np.array([0]), row[None]) for row in logits)
+    path = layout.scores(name, split, 0, "two_clips")
+    write_scores(path, videos, CLASSES, np.ones(NUM_VIDEOS, int), clips, {"digest": name})
+    return EvaluatedReplicate(split, 0, compute_metrics(path) | {"task": "classification"}, path)
+
+
+@pytest.fixture
+def summarize(tmp_path: Path) -> Summarize:
+    def summary(num_splits: int = 1, **accuracies: int) -> DistillationSummary:
+        layout = Layout(tmp_path)
+        splits = list(range(1, num_splits + 1))
+        accuracies = {"student": 90, "baseline": 60, "two_phase": 70} | accuracies
+        results = []
+        for name, num_correct in accuracies.items():
+            modality = "flow" if name in ("teacher", "two_stream") else "rgb"
+            experiment = reported(name, "distill", modality, members=MEMBERS.get(name, []), splits=splits)
+            replicates = [evaluated(layout, name, split, num_correct) for split in splits]
+            results.append(Result(experiment, "two_clips", replicates))
+
+        pairs = [(name, "baseline") for name in accuracies if name != "baseline"] + [("student", "control")]
+        experiments = [result.experiment for result in results]
+        models = {name: name for name in accuracies}
+        spec = ReportSpec(name="mine", title="Title", experiments=experiments, compare=pairs, models=models)
+        write_checked_json(layout.timings("mine"), TIMINGS)
+        dataset = DatasetSummary("tiny", "", list(CLASSES), {}, [], [], 1, {}, [])
+        return DistillationSummary.of(Report(spec, layout, results, {"tiny": dataset}))
+
+    return summary
+
+
+@pytest.mark.parametrize(
+    ("accuracies", "is_credited"),
+    [
+        ({"control": 65}, True),
+        ({}, False),
+        ({"control": 88}, False),
+        ({"control": 100}, False),
+        ({"control": 40, "baseline": 88}, False),
+        ({"control": 40, "baseline": 100}, False),
+    ],
+)
+def test_distillation_is_credited_only_with_a_gain_over_the_baseline_and_the_control(
+    summarize, accuracies, is_credited
+):
+    assert ("so distillation helped" in summarize(**accuracies).conclusion) == is_credited
+
+
+def test_an_ensemble_pays_for_all_its_networks_and_decodes_each_frame_format_once(summarize):
+    summary = summarize(teacher=80, two_stream=85, control=60)
+    expected = {"student": 560, "baseline": 500, "two_phase": 60, "teacher": 2100, "two_stream": 2500}
+    assert {name: summary.rows[name].milliseconds for name in expected} == pytest.approx(expected)
+
+    # The control has not been timed, so it has no point.
+    (plot,) = inference_time(summary.report)
+    points = [bars.lines[0].get_xydata()[0] for bars in plot.figure.axes[0].containers]
+    np.testing.assert_allclose(points, list(zip(expected.values(), [90, 60, 70, 80, 85], strict=True)))
+
+
+def test_the_interval_of_several_folds_is_about_that_of_their_pooled_videos(summarize):
+    baseline = summarize(num_splits=3).rows["baseline"].result
+    assert baseline.interval("video_top1") == pytest.approx(wilson_interval(180, 300), abs=0.003)
+
+
+def test_caveats_appear_only_when_they_apply_and_fit_the_screen(summarize):
+    assert not summarize().caveats
+    summary = summarize(num_splits=2, teacher=25, two_stream=60, control=60, d3d=60)
+    assert len(summary.caveats) == 2 and "teacher" in summary.caveats[0]
+    lines = summary.text().splitlines()
+    assert len(lines) <= 19 and max(map(len, lines)) <= 100
+
+
+def test_a_wrapped_command_keeps_its_arguments():
+    words = ["flowdistill", "predict", 6 * "Anna's clips/", 6 * "more  clips/", "--root", "output"]
+    wrapped = _wrap_command(shlex.join(words))
+    assert "\n" in wrapped and shlex.split(wrapped.replace("\\\n", "")) == words
