@@ -71,7 +71,7 @@ class Specs(Protocol):
     def proposals(self, dataset: str, frame_format: str, proposals: str) -> "ProposalsSpec":
         """Return the spec of a person proposal job."""
 
-    def timing(self, name: str) -> TimingSpec:
+    def timing(self, name: str) -> "TimingSpec":
         """Return the spec for timing the networks of a target."""
 
     def report(self, name: str) -> "ReportSpec":
