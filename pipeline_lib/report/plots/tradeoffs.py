@@ -176,14 +176,20 @@ def inference_time(report: Report) -> list[RenderedPlot]:
     if summary is None or not rows:
         return []
 
+    # Several models have the same network, and their bars would hide each other.
+    min_gap = 0.015 * max(row.milliseconds for row in rows)
+    positions: dict[str, float] = {}
+    for row in sorted(rows, key=lambda row: row.milliseconds):
+        positions[row.name] = max(row.milliseconds, max(positions.values(), default=-math.inf) + min_gap)
+
     column = summary.column
-    figure = panel_figure((7.0, 3.2))
+    figure = panel_figure((9.0, 3.4))
     (axes,) = figure.axes
     for index, row in enumerate(rows):
         score = row.result.mean(column.name)
         margins = [[column.factor * abs(end - score)] for end in row.result.interval(column.name)]
         axes.errorbar(
-            row.milliseconds,
+            positions[row.name],
             column.factor * score,
             margins or None,
             label=f"{row.name} (needs flow)" if row.needs_flow else row.name,
@@ -194,10 +200,11 @@ def inference_time(report: Report) -> list[RenderedPlot]:
             capsize=3,
             **series_style(index),
         )
+    axes.set_xlim(left=0)
     axes.set_xlabel(f"Time per video on {summary.timings['device']}, ms")
     axes.set_ylabel(f"{summary.metric}, %")
     axes.legend(loc="center left", bbox_to_anchor=(1, 0.5))
-    caption = "The bars are 95% CIs over videos. The intervals of the gains are paired, and also account for groups."
+    caption = "The bars are 95% CIs over videos. Models with nearly the same time are drawn side by side."
     return [RenderedPlot(figure, "Accuracy vs. time per video", caption)]
 
 
