@@ -75,6 +75,7 @@ use rule evaluate_run as ensemble with:
     input:
         reads(
             scores="evaluations/{member}/{protocol}/scores.h5",
+            validation_scores="evaluations/{member}/{weights_from}/scores.h5",
             manifest="manifests/{dataset}/summary.json",
         ),
     output:

@@ -130,6 +130,9 @@ class Ensemble(Section):
     """Member experiments. ``NAME@SEED`` selects one seed, so two seeds of one experiment can form an ensemble."""
     average: Averaged = "scores"
     """Average softmax ``scores`` (D3D) or ``logits`` (I3D). With logits, a single confident member can veto a class."""
+    weights_from: str | None = None
+    """A protocol on whose videos the members' weights are fitted, so that a weak member counts less or not at all. Its
+    subset must be used neither for training nor by ``protocols``. If null, the weights are equal."""
     protocols: list[str] = ["ten_clips"]
 
 

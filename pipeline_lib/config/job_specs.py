@@ -155,6 +155,7 @@ class EnsembleSpec(Section):
     seed: int
     members: list[str]
     average: Averaged = "scores"
+    weights_from: str | None = None
     protocol_name: str
     protocol: EvalConfig
 

@@ -25,10 +25,13 @@ def evaluate_ensemble(spec: EnsembleSpec, root: Path, output: Path) -> dict[str,
     metrics = output / METRICS
     with Stage("ensemble", ensemble_modules(spec.task), scores, [metrics], root) as stage:
         members = {}
+        validation_scores = {}
         for member in spec.members:
             experiment, _, replicate = member.partition("/")
             split, _, seed = replicate.partition("-")
             members[member] = layout.scores(experiment, split, seed, spec.protocol_name)
+            if spec.weights_from is not None:
+                validation_scores[member] = layout.scores(experiment, split, seed, spec.weights_from)
 
         # The members evaluate the same list of one manifest.
         member_metrics = read_metrics(members[spec.members[-1]].with_name(METRICS))
@@ -36,13 +39,15 @@ def evaluate_ensemble(spec: EnsembleSpec, root: Path, output: Path) -> dict[str,
         identity = spec.model_dump(include={"task", "experiment", "split", "seed", "members", "average"})
         # The counts in the metrics, and every comparison, depend on the manifest too.
         inputs = {key: value for key, value in member_record.get("inputs", {}).items() if key.startswith("manifests/")}
-        inputs = {path: artifact_digest(path) for path in members.values()} | inputs
+        inputs = {path: artifact_digest(path) for path in (*members.values(), *validation_scores.values())} | inputs
         parameters = identity | {"protocol": spec.protocol.model_dump()}
         if stage.reuse(parameters, inputs, distribution_versions(["numpy", "h5py"])):
             return read_metrics(metrics)
 
-        task_module(spec.task, "predictions").combine(members, scores, stage.record, spec.average)
-        content = task_module(spec.task, "metrics").compute_metrics(scores)
+        predictions = task_module(spec.task, "predictions")
+        fitted = {"weights": predictions.fit_weights(validation_scores)} if validation_scores else {}
+        predictions.combine(members, scores, stage.record, spec.average, **fitted)
+        content = fitted | task_module(spec.task, "metrics").compute_metrics(scores)
 
         # Only videos that all members have are combined.
         counts = member_metrics["counts"] | {"evaluated": content["num_videos"]}

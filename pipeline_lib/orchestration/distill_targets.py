@@ -92,8 +92,7 @@ def _comparison(dataset: str, settings: DistillConfig) -> dict[str, Any]:
     """Return the experiments of a distillation's target, and the pairs of them that are compared."""
     models = settings.models(dataset)
     pairs = [[name, models["baseline"]] for name in models.values() if name != models["baseline"]]
-    if settings.controls:
-        pairs.append([models[DEFAULT_MODEL], models["control"]])
+    pairs += [[models[DEFAULT_MODEL], models[name]] for name in ("control", "two_phase") if name in models]
     return {"experiments": list(models.values()), "compare": pairs}
 
 
@@ -374,9 +373,17 @@ class _Template:
             small = replace(self, changes=changes)
             experiments = {"motion_teacher": small._teacher()} | small._motion_experiments("motion_teacher")
 
-        experiments[DEFAULT_MODEL] = self._ensemble("Baseline + two-phase", "baseline", "two_phase")
+        # The validation videos are free to choose the weights only if the models are compared on other videos.
+        dataset = _whole_dataset(self.dataset, self.sources.values["datasets"])
+        weights = {}
+        if settings.subset == "test" and dataset.get("validation_fraction") != 0:
+            weights["weights_from"] = (settings.protocols or self.preset.protocols)[0]
+
+        experiments[DEFAULT_MODEL] = self._ensemble("Baseline + two-phase", "baseline", "two_phase") | weights
         if settings.controls:
-            experiments["control"] = self._ensemble("Student, trained without flow", "baseline", "undistilled")
+            experiments["control"] = (
+                self._ensemble("Student, trained without flow", "baseline", "undistilled") | weights
+            )
         return experiments
 
     def _motion_experiments(self, teacher: str) -> dict[str, dict[str, Any]]:

@@ -411,6 +411,7 @@ class Replicate:
             seed=self.seed,
             members=[str(member) for member in self.members],
             average=self.entry.average,
+            weights_from=self.entry.weights_from,
             protocol_name=protocol,
             protocol=self.configuration.protocols[protocol],
         )

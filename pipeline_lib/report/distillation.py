@@ -19,6 +19,8 @@ from pipeline_lib.utils.suggestions import suggested_folder
 from pipeline_lib.utils.text import text_table
 
 SCREEN_WIDTH = 100
+_MIN_NOTABLE_WEIGHT = 0.2
+"""Below this weight, a member hardly changes the student's predictions."""
 
 
 @dataclass(frozen=True)
@@ -101,6 +103,8 @@ class DistillationSummary:
     def _milliseconds(self, result: Result) -> float:
         """Add up the time of a model's networks. Those that share a frame format decode the video only once."""
         names = [member_name(member)[0] for member in result.experiment.members] or [result.name]
+        weights = result.replicates[0].metrics.get("weights", [1.0] * len(names))
+        names = [name for name, weight in zip(names, weights, strict=True) if weight]
         networks = [self.timings["networks"].get(name) for name in names]
         if None in networks:
             return math.nan
@@ -183,6 +187,16 @@ class DistillationSummary:
         failure = stem_failure(self.report, two_phase.result.experiment) if two_phase else ""
         if failure:
             yield failure
+
+        weights = self.student.replicates[0].metrics.get("weights")
+        if weights and min(weights) < _MIN_NOTABLE_WEIGHT:
+            yield f"The validation videos gave the baseline {weights[0]:.0%} of the student's weight."
+        for member in ("baseline", "two_phase"):
+            if not weights and _direction(self._comparison(self.student, member)) < 0:
+                yield (
+                    f"The student is less accurate than its member {member}. Their weights are fitted only if the "
+                    "dataset lists a `test` subset."
+                )
 
         inputs = training_inputs(self.report)
         motion, baseline = (inputs.get(self.report.spec.models[name]) for name in ("two_phase", "baseline"))

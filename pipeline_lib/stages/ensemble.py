@@ -21,7 +21,7 @@ def plan_job(jobs: JobContext, wildcards: Mapping[str, str]) -> JobPlan | None:
     if not isinstance(replicate.entry, Ensemble):
         return None
     spec = replicate.ensemble(wildcards["protocol"])
-    lookups = {"member": replicate.members, "dataset": replicate.dataset}
+    lookups = {"member": replicate.members, "dataset": replicate.dataset, "weights_from": spec.weights_from}
     return JobPlan(non_default(spec), {"spec": spec}, lookups, modules=stage_modules.ensemble_modules(replicate.task))
 
 

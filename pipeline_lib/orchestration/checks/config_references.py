@@ -41,8 +41,24 @@ def _ensemble_problems(ensemble: Ensemble, config: Config, compatibility: bool) 
             yield "members", f"`{member}` occurs twice."
         elif seed is None and [name for name, _ in members].count(source) > 1:
             yield "members", f"`{member}` can be the same run as another member. Pin its seed too, as in `{source}@0`."
+    if ensemble.weights_from is not None:
+        yield from unknown_name("weights_from", "protocol", ensemble.weights_from, config.protocols)
+        yield from _weights_problems(ensemble, config)
     if compatibility:
         yield from _member_problems(ensemble, config)
+
+
+def _weights_problems(ensemble: Ensemble, config: Config) -> Problems:
+    """Yield the reasons why an ensemble's weights cannot be fitted without bias."""
+    subsets = {name: protocol.subset for name, protocol in config.protocols.items()}
+    is_evaluated_on_validation = "validation" in map(subsets.get, ensemble.protocols)
+    if subsets.get(str(ensemble.weights_from), "validation") != "validation" or is_evaluated_on_validation:
+        yield "weights_from", "fit the weights on the subset `validation`, and evaluate the ensemble on `test`."
+
+    members = [config.experiments.get(member_name(member)[0]) for member in ensemble.members]
+    are_classifiers = all(member.objective.predicts_logits for member in members if isinstance(member, Experiment))
+    if ensemble.average != "scores" or not are_classifiers:
+        yield "weights_from", "weights can be fitted only for classifiers, and only with `average: scores`."
 
 
 def _member_problems(ensemble: Ensemble, config: Config) -> Problems:

@@ -7,7 +7,7 @@ member are dropped.
 """
 
 import csv
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from typing import NamedTuple, TextIO
@@ -21,11 +21,14 @@ from pipeline_lib.tasks.classification.scores import ClipScores, ScoreFile, same
 from pipeline_lib.tasks.files import ExportOptions, common_ids
 from pipeline_lib.utils.errors import UserError
 
+_WEIGHT_PENALTY = 2.0
+"""The pull toward equal weights. It is about as strong as the evidence of ten videos."""
 
-def _log_mean_exp(values: np.ndarray) -> np.ndarray:
+
+def _log_mean_exp(values: np.ndarray, weights: Sequence[float] | None = None) -> np.ndarray:
     """Average probabilities over the first axis in log space, so that they do not underflow."""
     peak = values.max(axis=0)
-    mean: np.ndarray = peak + np.log(np.exp(values - peak).mean(axis=0))
+    mean: np.ndarray = peak + np.log(np.average(np.exp(values - peak), axis=0, weights=weights))
     return mean
 
 
@@ -35,12 +38,13 @@ class Activation(NamedTuple):
     Attributes:
         probabilities: Converts logits to probabilities.
         normalize: Removes any offset from the logits that does not affect the probabilities.
-        mean: Maps normalized logits to the logits of their mean probability over the first axis.
+        mean: Maps normalized logits to the logits of their mean probability over the first axis. A second argument
+            gives the weights.
     """
 
     probabilities: Callable[[np.ndarray], np.ndarray]
     normalize: Callable[[np.ndarray], np.ndarray]
-    mean: Callable[[np.ndarray], np.ndarray]
+    mean: Callable[..., np.ndarray]
 
 
 SOFTMAX = Activation(partial(softmax, axis=-1), partial(log_softmax, axis=-1), _log_mean_exp)
@@ -52,12 +56,47 @@ def _whole_video(activation: Activation, clips: ClipScores) -> ClipScores:
     return ClipScores(np.array([-1]), np.array([0]), logits[None])
 
 
+def fit_weights(files: Mapping[str, Path], activation: Activation = SOFTMAX) -> list[float]:
+    """Fit the weights of an ensemble's members by minimizing the Brier score of their mean probabilities.
+
+    This is stacking with non-negative weights that sum to 1 (Breiman, "Stacked regressions", 1996).
+
+    Args:
+        files: The score file of each member, by name, for videos that are used neither for training nor for testing.
+        activation: The members' output activation.
+    """
+    from scipy.optimize import minimize
+
+    first, *_ = members = [ScoreFile(path) for path in files.values()]
+    ids = common_ids(members, files)
+    targets = np.array([np.isin(first.classes, first.videos[row].labels) for row in first.rows(ids)])
+    errors = []
+    for member in members:
+        order = [member.classes.index(name) for name in first.classes]
+        probabilities = [activation.probabilities(clips.logits).mean(axis=0)[order] for clips in member.clips(ids)]
+        errors.append((np.array(probabilities, np.float64) - targets).ravel())
+
+    # Since the weights sum to 1, a ridge penalty pulls them toward each other.
+    gram = np.inner(errors, errors) + _WEIGHT_PENALTY * np.eye(len(members))
+    solution = minimize(
+        lambda weights: weights @ gram @ weights / gram.trace(),
+        np.full(len(members), 1 / len(members)),
+        bounds=[(0, 1)] * len(members),
+        constraints={"type": "eq", "fun": lambda weights: weights.sum() - 1},
+        tol=1e-9,
+    )
+    # Inference skips a member whose weight is exactly 0.
+    rounded = solution.x.round(2)
+    return [float(weight) for weight in rounded / rounded.sum()]
+
+
 def combine(
     files: Mapping[str, Path],
     output: Path,
     record: Record,
     average: Averaged = "scores",
     activation: Activation = SOFTMAX,
+    weights: Sequence[float] | None = None,
 ) -> None:
     """Average the score files of an ensemble: per clip if all have the same clips, otherwise per video.
 
@@ -67,6 +106,7 @@ def combine(
         record: The provenance to embed.
         average: Whether to average probabilities (``scores``) or ``logits``.
         activation: The members' output activation.
+        weights: The weight of each member. By default, they are equal.
     """
     first, *others = members = [ScoreFile(path) for path in files.values()]
     ids = common_ids(members, files)
@@ -93,7 +133,7 @@ def combine(
                 for clips, order in zip(by_member, orders, strict=True)
             ]
         )
-        mean = logits.mean(axis=0) if average == "logits" else activation.mean(logits)
+        mean = np.average(logits, axis=0, weights=weights) if average == "logits" else activation.mean(logits, weights)
         return by_member[0]._replace(logits=mean.astype(np.float32))
 
     videos = [first.videos[row] for row in rows]

@@ -15,10 +15,11 @@ from pipeline_lib.metrics.classification import evaluate_predictions, per_class
 from pipeline_lib.tasks.classification.scores import ScoreFile
 
 
-def mean_logits(logits: np.ndarray) -> np.ndarray:
+def mean_logits(logits: np.ndarray, weights: Sequence[float] | None = None) -> np.ndarray:
     """Return the float64 logit of the mean sigmoid over the first axis. Confident scores do not round to a tie at 1."""
     logits = logits.astype(np.float64)
-    return np.asarray(logsumexp(log_expit(logits), axis=0) - logsumexp(log_expit(-logits), axis=0))
+    scale = None if weights is None else np.expand_dims(weights, tuple(range(1, logits.ndim)))
+    return np.asarray(logsumexp(log_expit(logits), axis=0, b=scale) - logsumexp(log_expit(-logits), axis=0, b=scale))
 
 
 def binary_cross_entropy(logits: np.ndarray, labels: np.ndarray) -> np.ndarray:

@@ -161,3 +161,14 @@ def test_one_experiment_can_be_changed_like_any_other(plan_with):
 def test_a_mistaken_setting_is_refused_under_its_own_key(plan_with, setting, message):
     with pytest.raises(UserError, match=message):
         plan_with(None, setting)
+
+
+def test_the_videos_of_the_comparison_never_choose_the_students_weights(plan_with):
+    assert plan_with({"preset": "small"}).replicate(f"{TARGET}_student").entry.weights_from is None
+
+    plan = plan_with({"preset": "small", "subset": "test", "controls": True})
+    for role in ("student", "control"):
+        protocol = plan.replicate(f"{TARGET}_{role}").entry.weights_from
+        assert plan.configuration.protocols[protocol].subset == "validation"
+    with pytest.raises(UserError, match="weights_from"):
+        plan_with({"preset": "small"}, f"experiments.{TARGET}_student.weights_from=twelve_views")
