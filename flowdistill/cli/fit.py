@@ -208,10 +208,15 @@ def review(
         # The file could contain the user's labels, so it is never overwritten.
         raise UserError(f"{output} exists, and `review` never overwrites a file. Choose a different --output.")
 
-    is_export = output and not (results or select or check)
+    is_export = output and not (results or select or check) and train_on is None
     for name, is_given in {"--output": output, "--results": results, "--train-on": train_on is not None}.items():
         if is_given:
             common.reject_options(name, coder=not is_export and coder, blind=blind, port=port)
+
+    if output and is_export:
+        write_bytes(output, _exported_labels(run, coder))
+        print(f"Wrote {output}")
+        return
 
     with common.waiting("Opening the run"):
         from flowdistill.study.review.server import serve
@@ -231,12 +236,32 @@ def review(
             computed = session.results()
         show_results(computed, output, study_options)
     elif output:
-        write_bytes(
-            output, session.selection(select, check) if select or check else session.merged_labels(session.coder)
-        )
+        write_bytes(output, session.selection(select, check))
         print(f"Wrote {output}")
     else:
         serve(session, port, browser)
+
+
+def _exported_labels(run: Path, coder: str | None) -> bytes:
+    """Export the labels of a run. If it cannot be opened, export at least those that were made in `review`."""
+    from flowdistill.runs.spec import run_layout
+    from flowdistill.study.codings.export import format_export, stored_rows
+    from flowdistill.study.codings.store import CodingStore
+    from flowdistill.study.review.session import Session
+
+    try:
+        session = Session(run, coder)
+    except UserError as error:
+        layout = run_layout(run)
+        rows = list(stored_rows(CodingStore(layout.codings()), coder)) if layout else []
+        if not rows:
+            raise
+        logger.warning(f"{error}\nThe export therefore has only the labels from `review`, without subjects or subsets.")
+        return format_export(rows, run.absolute().name)
+
+    for warning in session.warnings():
+        logger.warning(warning)
+    return session.merged_labels(session.coder)
 
 
 def embed_shard(job: Path, output: Path, threads: int = 1) -> None:

@@ -255,6 +255,7 @@ def current_dataset(spec: FitSpec, source: LabelSource) -> FitDataset:
     if (
         files == [options.labels, *options.more_labels]
         and is_read_alike
+        and all(as_path(folder).is_dir() for folder in dataset.videos)
         and options.videos in (None, dataset.videos[0])
     ):
         return dataset

@@ -32,7 +32,7 @@ from pipeline_lib.utils.errors import UserError, first_few
 
 EXPORT_COLUMN = "exported_from"
 """The column that marks labels which ``review`` has exported. It holds the name of the run."""
-CODING_COLUMNS = ("checksum", "box", "scored_classes", "blind")
+CODING_COLUMNS = ("checksum", "coded_video", "box", "scored_classes", "blind")
 """The columns in which an export of recordings says what was coded, and how."""
 EMPTY_FILE = (
     "Files without any annotation count as not scored, unless they repeat another coder's work: {}. If nothing happens "
@@ -143,12 +143,13 @@ def _event_span(cells: CsvRow, table: LabelTable) -> Span | None:
 
 def _with_export(row: Row, cells: Mapping[str, str]) -> Row:
     """Add the ``CODING_COLUMNS`` to a row that ``review`` has exported."""
-    checksum, box, classes, blind = (cells.get(column, "") for column in CODING_COLUMNS)
+    checksum, video, box, classes, blind = (cells.get(column, "") for column in CODING_COLUMNS)
     region = make_region(row.region, box.split(), row.origin) if row.region else None
     # These two values are only defaults, which must not overrule the sheet of the run that reads the file.
     subset = "" if row.subset == "train" else row.subset
     group = "" if row.group == row.subject != row.region else row.group
-    export = Export(checksum, region, is_blind=blind == "yes")
+    size = re.search(r"(\d+)x(\d+)", video)
+    export = Export(checksum, (int(size[1]), int(size[2])) if size else None, region, is_blind=blind == "yes")
     return row._replace(export=export, ethogram=frozenset(split_labels(classes)) or None, subset=subset, group=group)
 
 

@@ -7,19 +7,23 @@ the labels still apply. Names serve to propose a replacement, and never decide o
 import re
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
 from flowdistill.fitting.extension import Decisions
 from flowdistill.frames.durations import probe_duration
 from flowdistill.labels.paths import VideoIndex, checksums, pair_paths, shared_tail
+from flowdistill.labels.timed_tables import EXPORT_COLUMN, video_beside
 from flowdistill.runs.dataset import Whereabouts
 from flowdistill.runs.layout import RunLayout
 from flowdistill.runs.options import FitOptions, KnownVideo, LastFit, absolute_path, path_resolver, stored_path
+from flowdistill.study.codings.export import describe_video
 from flowdistill.study.codings.file_format import CodedVideo, CodingRecord, VideoRecord
 from flowdistill.study.codings.store import CodingStore
 from flowdistill.temporal.events import VideoFile
 from flowdistill.temporal.regions import Region, names_video, pair_regions, read_regions, regions_for
+from pipeline_lib.datasets.annotation_files import csv_rows
 from pipeline_lib.datasets.matching import FileIndex
 from pipeline_lib.utils.errors import UserError, first_few
 from pipeline_lib.utils.platforms import relative_path, user_name
@@ -45,6 +49,7 @@ class Change(NamedTuple):
         new_path: The file at that path, or else a proposed replacement. It is empty if there is neither.
         original: The file of the study that has the old content, if there is one.
         needs_decision: Whether labels or regions are at stake.
+        coded_video: The description of the old video, if the run knows it only from an export.
     """
 
     path: str
@@ -52,14 +57,17 @@ class Change(NamedTuple):
     new_path: str
     original: str
     needs_decision: bool
+    coded_video: str = ""
 
     def describe(self) -> str:
         """Show the old and the new length, size and rate."""
-        lines = [f"  {_shown(self.path)}", f"    was: {_properties(self.old)}"]
+        lines = [f"  {_shown(self.path)}", f"    was: {self.coded_video or describe_video(self.old)}"]
         if self.new_path == self.path:
-            lines.append(f"    now: {_properties(_probe(self.new_path))}")
+            lines.append(f"    now: {describe_video(_probe(self.new_path))}")
         elif self.new_path:
-            lines.append(f"    now: {_properties(_probe(self.new_path))}, if {_shown(self.new_path)} has replaced it")
+            lines.append(
+                f"    now: {describe_video(_probe(self.new_path))}, if {_shown(self.new_path)} has replaced it"
+            )
         else:
             lines.append("    now: missing")
         if self.original:
@@ -72,13 +80,6 @@ class Change(NamedTuple):
 
 def _shown(path: str) -> str:
     return path if is_remote(path) else relative_path(path, Path.cwd())
-
-
-def _properties(video: KnownVideo) -> str:
-    length = f"{video.seconds:.2f} s" if video.seconds else "unknown length"
-    size = "×".join(map(str, video.size)) if video.size else "unknown size"
-    rate = f"{video.fps:.4g} fps" if video.fps else "unknown rate"
-    return f"{length}, {size}, {rate}"
 
 
 def _probe(path: str) -> KnownVideo:
@@ -140,12 +141,20 @@ class VideoHistory:
         self._options = options
         self._store = store
         self._last = LastFit.read(run)
-        resolve = path_resolver(run)
+        source = as_path(options.videos or options.labels)
+        self._root = source.parent if source.is_file() else source
+        resolve_anywhere = path_resolver(run)
+
+        def resolve(stored: str) -> str:
+            # A video that a copy of the project lacks is missing, even if the original project still has it.
+            path = absolute_path(stored, run)
+            is_here = is_remote(path) or Path(path).is_relative_to(self._root) or Path(path).parent.is_dir()
+            return path if is_here else resolve_anywhere(stored)
+
+        self._label_files = list(map(resolve, self._last.label_files))
         self._known = {resolve(path): video for path, video in self._last.files.items()}
         self._moved = {resolve(old): resolve(new) for old, new in self._last.moved.items()}
         self._coded = {record.video.content: record.video for record in store.video_records if record.has_labels}
-        source = as_path(options.videos or options.labels)
-        self._root = source.parent if source.is_file() else source
         self._nearby: dict[str, str] | None = None
 
     def _nearby_files(self) -> dict[str, str]:
@@ -216,6 +225,19 @@ class VideoHistory:
                 videos[path] = KnownVideo(content=content, is_coded=True)
         return videos
 
+    def _exported_videos(self) -> dict[str, tuple[str, str]]:
+        """Return the path and description of each video that an export has labels for, by its current checksum."""
+        videos = {}
+        for file in map(as_path, [self._options.labels, *self._options.more_labels]):
+            with suppress(UserError):
+                for row in csv_rows(file) if file.suffix == ".csv" and file.is_file() else ():
+                    if row.get(EXPORT_COLUMN) and row.get("checksum") and row.get("label"):
+                        videos[row["checksum"]] = (row.get("path", ""), row.get("coded_video", ""))
+        for old, new in self._store.settings.copies:
+            if old in videos:
+                videos[new] = videos.pop(old)
+        return videos
+
     def changes(self, videos: Mapping[str, KnownVideo] | None) -> list[Change]:
         """List the videos that are missing or have other content.
 
@@ -231,6 +253,9 @@ class VideoHistory:
         labeled = {*self._coded, *(video.content for video in self._known.values() if video.is_coded)}
         candidates = [path for path, video in videos.items() if video.content not in labeled]
         stranded = [(path, video) for path, video in self._only_coded() if video.content not in paths]
+        # An export whose video is not here cannot be read, whereas a table that is named after one is just skipped.
+        exported = {} if is_readable else self._exported_videos()
+        tables = {Path(video_beside(Path(file))).name for file in self._label_files if Path(file).is_file()}
 
         changes = []
         for path, old in [*self._known.items(), *self._reused_paths(), *stranded]:
@@ -246,6 +271,11 @@ class VideoHistory:
                 if not is_missing and checksums([path]).get(path) != old.content:
                     new_path = path
                 needs_decision = is_missing or bool(new_path)
+            elif old.content in exported:
+                needs_decision = True
+            elif is_missing and Path(path).stem in tables:
+                new_path = new_path or _propose(path, self._nearby_files().keys() - self._known.keys())
+                needs_decision = True
             elif new_path:
                 new = videos[new_path]
                 has_stale_regions = bool(old.regions) and old.regions == new.regions and old.size != new.size
@@ -255,6 +285,13 @@ class VideoHistory:
             else:
                 needs_decision = False
             changes.append(Change(path, old, new_path, paths.get(old.content, ""), needs_decision))
+
+        for content in sorted(exported.keys() - paths.keys() - {change.old.content for change in changes}):
+            foreign_path, description = exported[content]
+            namesake = _propose(foreign_path, videos)
+            if namesake:
+                old = KnownVideo(content=content, is_coded=True)
+                changes.append(Change(namesake, old, namesake, "", needs_decision=True, coded_video=description))
         return changes
 
     def check(self, videos: Mapping[str, KnownVideo] | None) -> None:

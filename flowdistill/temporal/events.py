@@ -62,6 +62,7 @@ class Export(NamedTuple):
     """What a row that ``review`` has exported says about how it was coded. A ``region`` of None is the whole frame."""
 
     checksum: str
+    size: tuple[int, int] | None
     region: Region | None
     is_blind: bool
 

@@ -12,6 +12,7 @@ import numpy as np
 from flowdistill.fitting.arguments import PendingSources
 from flowdistill.fitting.run_state import RunState
 from flowdistill.labels import scan
+from flowdistill.runs.options import absolute_path
 from flowdistill.runs.spec import FitSpec
 from flowdistill.study.extension import StudyExtension
 from flowdistill.study.review.session import Session
@@ -79,7 +80,7 @@ def refit(
     **options: object,
 ) -> FitSpec:
     """Run the steps of a successful `fit`, except for feature extraction and training."""
-    with PendingSources(Path(run).absolute(), labels or run, options, (), False, StudyExtension()) as sources:
+    with PendingSources(Path(absolute_path(run)), labels or run, options, (), False, StudyExtension()) as sources:
         if accept or archive:
             sources.decide(accept, archive, 1)
         return sources.commit(RunState(spec=sources.check(1)))

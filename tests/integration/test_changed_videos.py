@@ -76,7 +76,7 @@ def test_a_replacement_stops_only_the_fit_until_it_is_accepted(source: str, name
     if name != "a.mp4":
         Path("videos/a.mp4").unlink()
 
-    with pytest.raises(UserError, match=r"(?s)a\.mp4.*12.00 s, 48×32, 4 fps.*12.00 s, 96×64, 4 fps"):
+    with pytest.raises(UserError, match=r"(?s)a\.mp4.*12.00 s, 48x32, 4 fps.*12.00 s, 96x64, 4 fps"):
         refit()
     assert main(["review", "run", "-o", "run/labels.csv"]) == 0
     assert sorted(pd.read_csv("run/labels.csv").query("label == 'walk'")["start"]) == [1, 5]
@@ -185,3 +185,23 @@ def test_a_damaged_file_cannot_take_over_a_coding() -> None:
     write_recording("videos/a.mp4", 0)
     refit()
     assert coded_bouts("run") == BOUTS
+
+
+def test_a_copy_of_the_project_does_not_look_for_its_videos_in_the_original(monkeypatch: pytest.MonkeyPatch) -> None:
+    start("page")
+    monkeypatch.chdir(shutil.copytree(".", "copy"))
+    Path("videos/a.mp4").rename("videos/x.mp4")
+    refit()
+    assert coded_bouts("run") == {"x": BOUTS["a"], "b": BOUTS["b"]}
+
+
+def test_a_table_that_is_named_after_a_converted_video_is_not_dropped() -> None:
+    for name in BOUTS:
+        Path(f"videos/{name}.csv").write_text("label,start,end\nwalk,1,3\n")
+    refit("videos")
+    Path("videos/a.mp4").unlink()
+    write_recording("videos/a_small.mp4", 0, quality=5)
+    with pytest.raises(UserError, match="a_small"):
+        refit()
+    refit(accept=["all"])
+    assert coded_bouts("run")["a_small"] == BOUTS["a"]

@@ -128,6 +128,31 @@ def test_exported_labels_do_not_go_to_another_video_of_the_same_name() -> None:
     assert coded_bouts("run")["a"] == WALK
 
 
+def test_a_video_that_was_converted_before_its_labels_arrived_can_be_accepted() -> None:
+    refit("videos", kind="recordings")
+    code(second_laptop(), "a.mp4", WALK)
+    export()
+    write_recording("videos/a.mp4", 0, width=96)
+    refit()
+    with pytest.raises(UserError, match=r"(?s)48x32.*96x64"):
+        refit(more_labels=["ben.csv"])
+    refit(more_labels=["ben.csv"], accept=["all"])
+    assert coded_bouts("run")["a"] == WALK
+
+
+def test_labels_are_exported_from_a_run_without_videos_or_cache() -> None:
+    Path("sheet.csv").write_text("file\nvideos\n")
+    refit("videos", sheet="sheet.csv")
+    code(second_laptop(), "", [("walk", 11, 14)], done=(0, 20))
+    shutil.rmtree("../ben/videos")
+    shutil.rmtree("../ben/run/cache")
+    Path("../ben/run/.last_fit.json").unlink()
+    export("--coder", "Ben")
+    refit(more_labels=["ben.csv"])
+    assert coded_bouts("run") == {"a": [("walk", 11, 14)]}
+    assert recordings()[0].annotated == [(0, 20)]
+
+
 def test_regions_of_the_same_name_must_have_the_same_box() -> None:
     refit("videos", regions=["one=0,0,24,32", "two=24,0,24,32"])
     ben = second_laptop()

@@ -67,7 +67,7 @@ def with_local_paths(
             raise UserError(
                 f"{row.origin}: no video in {', '.join(index.roots)} is identical to {row.path}, which was coded. Copy "
                 "that video there, pass `--videos FOLDER`, or delete its rows. If you have a converted copy with the "
-                "same times, enter its path in those rows, and clear their `checksum`."
+                "same times, you can also enter its path in those rows, and clear their `checksum`."
             )
     return local_rows
 
@@ -85,18 +85,20 @@ def _describe_box(region: Region | None) -> str:
     return f"{region.name}={','.join(map(str, region.box))}" if region else "the whole frame"
 
 
-def check_boxes(rows: Iterable[Row], regions: Sequence[Region | None], regions_file: str, content: str) -> None:
+def check_boxes(
+    rows: Iterable[Row], regions: Sequence[Region | None], regions_file: str, size: tuple[int, int] | None
+) -> None:
     """Raise ``UserError`` if the exported rows of a video disagree about a box, with each other or with the run.
 
     Args:
         rows: The rows of the video in all label files.
         regions: The run's regions for that video, where None is the whole frame.
         regions_file: Where they are defined, for the message.
-        content: The video's checksum. The boxes of a video that it has replaced may have another scale.
+        size: The video's width and height. Boxes that were drawn on a copy of another size cannot be compared.
     """
     first_rows: dict[str, tuple[str, Region | None]] = {}
     for row in rows:
-        if row.export and row.span and row.export.checksum in ("", content):
+        if row.export and row.span and row.export.size in (None, size):
             origin, region = first_rows.setdefault(row.region, (row.origin, row.export.region))
             if region != row.export.region:
                 raise UserError(

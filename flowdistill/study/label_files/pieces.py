@@ -50,7 +50,9 @@ def join_rows(rows_by_piece: Sequence[Sequence[Row]], pieces: Sequence[Span], cl
                 continue
 
             start, end = (round(piece.start + second, 6) for second in row.span)
-            track = row._replace(origin="", path="", span=None, ethogram=None, unit="seconds", file_frames=None)
+            track = row._replace(
+                origin="", path="", span=None, ethogram=None, unit="seconds", file_frames=None, export=None
+            )
             is_state = start < end
             if is_state and row.span.start <= _CUT_TOLERANCE_SECONDS and track in continuing:
                 position, start = continuing.pop(track)

@@ -674,7 +674,7 @@ def read_label_files(dataset: FitDataset, notes: LabelNotes | None = None) -> li
             group_files = group[0].observation.files
             boxes = list(dict.fromkeys(entry.observation.region for entry in group))
             for file in group_files:
-                check_boxes(rows_by_file[file], boxes, dataset.regions or "the run", video_files[file].content)
+                check_boxes(rows_by_file[file], boxes, dataset.regions or "the run", video_files[file].size)
 
             trials = {}
             for source in _sources_of(group_files, matched):

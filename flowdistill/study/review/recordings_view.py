@@ -15,6 +15,7 @@ from flowdistill.fitting.evaluation import read_results
 from flowdistill.frames.durations import probe_duration
 from flowdistill.runs.spec import FitSpec
 from flowdistill.study.codings.edits import RECORDING_ACTIONS, VideoKey, held_out_subset
+from flowdistill.study.codings.export import coding_cells
 from flowdistill.study.codings.recordings import RecordingCodings
 from flowdistill.study.codings.store import CodingStore
 from flowdistill.study.label_files.reading import read_label_files
@@ -496,22 +497,17 @@ class Recordings:
             region = recording.region.name if recording.region else ""
             row = {"path": recording.file, "region": region, "group": recording.group, "subset": subset}
             files = dict(zip(recording.observation.files, recording.videos, strict=True))
-            row["checksum"] = files[recording.file].content
-            row["box"] = " ".join(map(str, recording.region.box)) if recording.region else ""
+            box = recording.region.box if recording.region else None
             if recording.group == recording.observation.subject and not recording.annotated:
                 # A row without times applies to all trials of its video, and the sheet already names this subject.
                 row["group"] = ""
             if (recording.file, recording.region) not in annotated_videos:
-                yield row
+                yield row | coding_cells(files[recording.file], box)
             # Of equally complete codings, `fit` uses the one that comes first.
             for coder in sorted(recording.codings, key=lambda name: name != recording.coder):
                 coding = recording.codings[coder]
-                details = {
-                    "coder": coder,
-                    "subject": recording.observation.subject,
-                    "scored_classes": "|".join(self.codings.classes),
-                    "blind": "yes" if coding.is_blind else "no",
-                }
+                names = {"coder": coder, "subject": recording.observation.subject}
                 for label, start, end, _ in coding.rows():
                     times = recording.observation.in_file(start, min(end, recording.seconds))
-                    yield row | details | times._asdict() | {"label": label, "checksum": files[times.path].content}
+                    details = coding_cells(files[times.path], box, self.codings.classes, coding.is_blind)
+                    yield row | names | details | times._asdict() | {"label": label}

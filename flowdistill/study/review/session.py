@@ -18,12 +18,12 @@ from flowdistill.fitting.history import current_model
 from flowdistill.fitting.run_state import current_dataset, inputs_version, is_up_to_date, open_run
 from flowdistill.fitting.status import clear_fit_status, read_fit_status
 from flowdistill.labels.paths import Relocation, VideoIndex, label_folders
-from flowdistill.labels.timed_tables import CODING_COLUMNS, EXPORT_COLUMN
 from flowdistill.runs.layout import RunLayout
 from flowdistill.runs.spec import run_layout
 from flowdistill.runs.trust import check_editable
 from flowdistill.study.codings.base import MISSING_CLASS_WARNING, Codings
-from flowdistill.study.codings.edits import CONFLICT_ACTIONS, STUDY_ACTIONS, Edit, to_csv
+from flowdistill.study.codings.edits import CONFLICT_ACTIONS, STUDY_ACTIONS, Edit
+from flowdistill.study.codings.export import format_export, format_table
 from flowdistill.study.codings.recordings import UNNAMED
 from flowdistill.study.codings.store import CodingStore
 from flowdistill.study.extension import StudyExtension
@@ -66,13 +66,6 @@ def check_name(name: str) -> None:
         raise UserError(f"Spreadsheets would run {name!r} as a formula. Choose a name with a different beginning.")
     if split_labels(name) != [name]:
         raise UserError(f"{name!r} would be read as a list. Write it without ; or | and without brackets around it.")
-
-
-def _table(rows: Sequence[Mapping[str, Any]], other_columns: Sequence[str]) -> bytes:
-    """Format rows of videos as a CSV. Whole clips get no times, because ``fit`` would take those for events."""
-    times = ["start", "end"] if any(row.get("end") for row in rows) else []
-    region = ["region"] if any(row.get("region") for row in rows) else []
-    return to_csv(["path", *region, "label", *times, *other_columns], rows)
 
 
 class Session:
@@ -460,11 +453,8 @@ class Session:
             known = ", ".join(other or UNNAMED for other in self.recordings.coders()) or "none"
             raise UserError(f"{coder} has not coded any recording. The coders of this run are: {known}.")
 
-        rows = [row | {EXPORT_COLUMN: self.run.name} for row in self.labels.rows()]
-        rows = [row for row in rows if coder in (None, row.get("coder"))]
-        names = [column for column in ("subject", "coder") if any(row.get(column) for row in rows)]
-        details = CODING_COLUMNS if isinstance(self.labels, Recordings) else ()
-        return _table(rows, ["group", "subset", *names, *details, EXPORT_COLUMN])
+        rows = [row for row in self.labels.rows() if coder in (None, row.get("coder"))]
+        return format_export(rows, self.run.name)
 
     def selection(self, num_next: int | None, num_doubtful: int | None) -> bytes:
         """Return a CSV of the ``num_next`` videos to label next, or else of the ``num_doubtful`` labels to check."""
@@ -474,7 +464,7 @@ class Session:
         for row in rows:
             row["label"] = "|".join(row.get("labels", ()))
             row["suggestion"] = "|".join(row.get("prediction") or ())
-        return _table(rows, ["suggestion", "reason"])
+        return format_table(rows, ["suggestion", "reason"])
 
     def retrain(self) -> dict[str, Any]:
         """Start ``fit`` in the background with the run's options, unless it is running already."""
