@@ -146,7 +146,7 @@ def pooled_test_videos(media: Path, dataset: str) -> pd.DataFrame:
 
 
 def paired_difference(first: np.ndarray, second: np.ndarray, groups: pd.Series) -> Difference:
-    """Return the difference in accuracy between two (N,) arrays of 0s and 1s, with a bootstrap over the groups."""
+    """Return the difference in accuracy between two (N,) arrays of 0s and 1s, with an interval over the groups."""
     rows = [str(row) for row in range(len(groups))]
     resampled = ResampledGroups.of(rows, dict(zip(rows, groups, strict=True)))
     return difference_of_videos(first[None].astype(float), second[None].astype(float), resampled=resampled, limit=1.0)

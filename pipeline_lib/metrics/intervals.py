@@ -1,26 +1,23 @@
 """95% confidence intervals of metrics and of their differences.
 
-Videos from one source have correlated errors, so the bootstrap resamples whole groups. ``Estimate`` is for one set of
-predictions, and ``Difference`` adds the variation between replicates and averages over splits.
+Videos from one source have correlated errors, so whole groups are resampled. ``Estimate`` bootstraps one set of
+predictions. ``Difference`` compares two experiments with a jackknife, over all of their splits and replicates.
 """
 
-import itertools
 import math
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import cached_property
 from typing import Any, NamedTuple
 
 import numpy as np
 from scipy.special import ndtri, stdtrit
 
-NUM_RESAMPLES = 10_000
-"""Bootstrap resamples of a mean, which are cheap."""
 NUM_RECOMPUTED = 200
 """Resamples of a metric that is computed again for each. That suffices for a standard error (Efron and Tibshirani, "An
 Introduction to the Bootstrap", section 6.4)."""
-MAX_CHUNK_ITEMS = 1 << 24
-MIN_GROUPS = 3
-"""With only two groups, equal gains are common by chance and would give a zero-width interval."""
+MIN_GROUPS = 2.1
+"""The smallest effective number of groups. Two often have equal gains by chance, and then show no variance."""
 MIN_REPLICATES = 3
 """Two replicates say almost nothing about their variance: Student's interval would be ±12.7 standard errors."""
 
@@ -115,161 +112,156 @@ def paired_interval(first: Estimate, second: Estimate) -> Interval:
     return Estimate(first.value - second.value, draws).interval(lowest=-1.0)
 
 
-@dataclass(frozen=True)
-class ResampledGroups:
-    """Units of a cluster bootstrap. Videos from one source have correlated errors, so they form a group.
+class ResampledGroups(NamedTuple):
+    """The ID and the group of each of N videos. A video without a group is its own, named by its ID."""
 
-    Attributes:
-        names: group names. An ungrouped video is its own group, named by its id.
-        of_videos: int (N,), index of each video's group in ``names``.
-    """
-
-    names: tuple[str, ...]
-    of_videos: np.ndarray
+    ids: Sequence[Hashable]
+    groups: Sequence[Hashable]
 
     @classmethod
     def of(cls, ids: Sequence[str], groups: Mapping[str, str] | None = None) -> "ResampledGroups":
-        """Group ``ids`` by ``groups`` (id → group), or use single videos if there are fewer than ``MIN_GROUPS``."""
-        names = [groups.get(id, id) for id in ids] if groups else ids
-        if len(set(names)) < MIN_GROUPS:
-            names = ids
-        indices = {name: i for i, name in enumerate(dict.fromkeys(names))}
-        return cls(tuple(indices), np.array([indices[name] for name in names], dtype=np.int64))
+        """Look up ``ids`` in ``groups`` (ID → group)."""
+        return cls(ids, [groups.get(id, id) for id in ids] if groups else ids)
 
 
-@dataclass(frozen=True)
+def _indices(names: Iterable[Hashable]) -> np.ndarray:
+    """Return the index of each name among the distinct names, in their order of appearance."""
+    numbers: dict[Hashable, int] = {}
+    return np.array([numbers.setdefault(name, len(numbers)) for name in names])
+
+
+def _effective_count(shares: np.ndarray) -> float:
+    """Return Kish's effective number of units, given their (N,) shares of a total."""
+    return float(1 / np.square(shares).sum())
+
+
+def _jackknife_margin(gains: np.ndarray, weights: np.ndarray, units: np.ndarray) -> float:
+    """Return the half-width of the t interval of a weighted mean, from leaving out one unit at a time.
+
+    Unlike the bootstrap, this stays reliable with few units of unequal size (MacKinnon, Nielsen and Webb,
+    "Cluster-robust inference: a guide to empirical practice", Journal of Econometrics 2023).
+
+    Args:
+        gains: (N,) values.
+        weights: (N,) weights that sum to 1.
+        units: int (N,) index of each value's group or video.
+    """
+    totals = np.bincount(units, weights * gains)
+    shares = np.bincount(units, weights)
+    count = len(shares)
+    if count == 1:
+        return 0.0
+
+    mean = totals.sum()
+    left_out_means = (mean - totals) / (1 - shares)
+    squares = np.square(left_out_means - mean)
+    if not squares.any():
+        return 0.0
+    error = math.sqrt((count - 1) / count * squares.sum())
+
+    # A few units may hold most of the weight, or most of the variance. The latter gives Satterthwaite's degrees of
+    # freedom, in which the fourth power of a normal deviation estimates 3σ⁴.
+    degrees = min(_effective_count(shares) - 1, 3 * _effective_count(squares / squares.sum()))
+    return float(stdtrit(max(degrees, 1), 0.975)) * error
+
+
+def _mcnemar_margin(contributions: np.ndarray) -> float:
+    """Return the smallest significant sum of the videos' (N,) contributions to a difference, if their signs are random.
+
+    For two accuracies, this is McNemar's test with continuity correction. It needs at least six disagreements.
+    """
+    variance = np.square(contributions).sum()
+    if not variance:
+        return 0.0
+    step = variance / np.abs(contributions).sum()
+    return float(ndtri(0.975) * math.sqrt(variance) + step)
+
+
+@dataclass(frozen=True, eq=False)
 class Difference:
     """Difference of two experiments' means over replicates (first − second) with its 95% CI, in the metric's unit.
 
-    There are two sources of variance: videos, estimated by bootstrap, and replicates, estimated from their standard
-    deviation if there are at least ``MIN_REPLICATES``. They are combined following Zou and Donner ("Construction of
-    confidence intervals about effect measures", Statistics in Medicine 2008). Bootstrapping over so few replicates
-    instead would give a false positive rate of about 20%.
+    There are two sources of variance: the videos, and the replicates if there are at least ``MIN_REPLICATES``. Their
+    margins are combined following Zou and Donner ("Construction of confidence intervals about effect measures",
+    Statistics in Medicine 2008).
 
     Attributes:
-        mean: the difference.
-        below: distance from the mean to the lower end of the bootstrap interval over videos, ≥ 0.
-        above: distance from the mean to its upper end, ≥ 0.
-        num_videos: number of videos evaluated by both, summed over splits.
+        gains: (N,) difference on each video of each split.
+        weights: (N,) weights of ``gains`` in the mean, which sum to 1.
+        videos: the video and the group of each of ``gains``.
         num_first: replicates of the first experiment per split.
         num_second: replicates of the second experiment per split.
         paired: whether the replicates have the same seeds.
         error: standard error over replicates, or 0 with too few replicates.
         degrees: degrees of freedom of ``error``.
         num_splits: number of splits averaged.
-        group_dof: degrees of freedom of ``below`` and ``above``; infinite if single videos were resampled.
-        resampled: names of the resampled groups, or empty if unknown.
         limit: largest possible magnitude of the difference, to which the CI is clipped; 1 for a metric in [0, 1].
     """
 
-    mean: float
-    below: float
-    above: float
-    num_videos: int
-    num_first: int = 1
-    num_second: int = 1
-    paired: bool = True
-    error: float = 0.0
-    degrees: float = 0.0
-    num_splits: int = 1
-    group_dof: float = math.inf
-    resampled: frozenset[str] = field(default=frozenset(), repr=False)
-    limit: float = math.inf
-
-    @classmethod
-    def of_replicates(
-        cls,
-        first: np.ndarray,
-        second: np.ndarray,
-        draws: np.ndarray,
-        num_videos: int,
-        paired: bool = True,
-        resampled: ResampledGroups | None = None,
-        limit: float = math.inf,
-    ) -> "Difference":
-        """Compute the difference on one split.
-
-        Args:
-            first: (R1,), the metric of each replicate on all videos.
-            second: (R2,), the same for the other experiment.
-            draws: difference of the means over replicates in each bootstrap resample of the videos.
-            num_videos: number of videos.
-            paired: whether replicate k of both has the same seed (R1 = R2), so that seed effects cancel.
-            resampled: bootstrap groups. None means single videos that no other split contains.
-            limit: largest possible magnitude of the difference.
-        """
-        mean = float(first.mean() - second.mean())
-        low, high = percentile_interval(draws)
-        samples = [first - second] if paired else [first, second]
-        variances = [
-            (float(replicates.var(ddof=1)) / len(replicates), len(replicates) - 1)
-            for replicates in samples
-            if len(replicates) >= MIN_REPLICATES
-        ]
-
-        names = frozenset(resampled.names if resampled else ())
-        degrees = len(names) - 1 if 0 < len(names) < num_videos else math.inf
-        # Bessel's correction: the bootstrap variance divides by n groups instead of n − 1.
-        unbiased = math.sqrt(1 + 1 / degrees)
-
-        return cls(
-            mean=mean,
-            below=unbiased * max(0.0, mean - low),
-            above=unbiased * max(0.0, high - mean),
-            num_videos=num_videos,
-            num_first=len(first),
-            num_second=len(second),
-            paired=paired,
-            error=math.sqrt(sum(variance for variance, _ in variances)),
-            degrees=_welch_dof(variances),
-            group_dof=degrees,
-            resampled=names,
-            limit=limit,
-        )
+    gains: np.ndarray = field(repr=False)
+    weights: np.ndarray = field(repr=False)
+    videos: ResampledGroups = field(repr=False)
+    num_first: int
+    num_second: int
+    paired: bool
+    error: float
+    degrees: float
+    num_splits: int
+    limit: float
 
     @classmethod
     def of_splits(cls, splits: "Sequence[Difference]") -> "Difference":
-        """Average over a dataset's splits, which are treated as fixed rather than sampled.
-
-        Splits that share videos have correlated errors. We conservatively assume that a group has the same effect in
-        every split that contains it.
-        """
+        """Average over a dataset's splits. A video or a group that several of them share counts once in the CI."""
         if len(splits) == 1:
             return splits[0]
 
-        names = [split.resampled for split in splits]
-        correlation = np.eye(len(splits))
-        for (i, first), (j, second) in itertools.permutations(enumerate(names), 2):
-            correlation[i, j] = len(first & second) / math.sqrt(len(first) * len(second) or 1)
-
-        degrees = _welch_dof([((split.below + split.above) ** 2, split.group_dof) for split in splits])
-        below, above = np.array([[split.below, split.above] for split in splits]).T / len(splits)
+        ids = [id for split in splits for id in split.videos.ids]
+        groups = [group for split in splits for group in split.videos.groups]
         return cls(
-            mean=float(np.mean([split.mean for split in splits])),
-            below=math.sqrt(below @ correlation @ below),
-            above=math.sqrt(above @ correlation @ above),
-            num_videos=sum(split.num_videos for split in splits),
+            gains=np.concatenate([split.gains for split in splits]),
+            weights=np.concatenate([split.weights for split in splits]) / len(splits),
+            videos=ResampledGroups(ids, groups),
             num_first=min(split.num_first for split in splits),
             num_second=min(split.num_second for split in splits),
             paired=all(split.paired for split in splits),
             error=math.hypot(*(split.error for split in splits)) / len(splits),
             degrees=_welch_dof([(split.error**2, split.degrees) for split in splits]),
             num_splits=len(splits),
-            # Splits that share all their groups have the degrees of freedom of a single split.
-            group_dof=max(1.0, degrees * len(splits) / correlation.sum()),
-            resampled=frozenset().union(*names),
             limit=max(split.limit for split in splits),
         )
 
-    @property
-    def _expansion(self) -> float:
-        """Ratio of the t to the normal quantile, which widens the bootstrap interval when there are few groups.
+    @cached_property
+    def mean(self) -> float:
+        """The difference."""
+        return math.fsum(self.weights * self.gains)
 
-        This is the expanded percentile interval of Hesterberg, "What teachers should know about the bootstrap", The
-        American Statistician 2015.
-        """
-        degrees = self.group_dof
-        return 1.0 if math.isinf(degrees) else float(stdtrit(degrees, 0.975) / ndtri(0.975))
+    @cached_property
+    def _video_indices(self) -> np.ndarray:
+        return _indices(zip(self.videos.groups, self.videos.ids, strict=True))
+
+    @property
+    def num_videos(self) -> int:
+        """Number of distinct videos that both experiments were evaluated on."""
+        return int(self._video_indices.max()) + 1
+
+    @property
+    def num_groups(self) -> int:
+        """Number of groups of these videos."""
+        return len(set(self.videos.groups))
+
+    @cached_property
+    def video_margin(self) -> float:
+        """Half-width of the CI over the videos alone. Groups can only widen it, since a few can agree by chance."""
+        groups = _indices(self.videos.groups)
+        margin = max(_jackknife_margin(self.gains, self.weights, units) for units in (groups, self._video_indices))
+        if math.isinf(self.limit):
+            return margin
+
+        # Accuracy and AP change in steps, so a small sample can show far less variance than there is.
+        if self.num_groups > 1 and _effective_count(np.bincount(groups, self.weights)) < MIN_GROUPS:
+            return math.inf
+        contributions = np.bincount(self._video_indices, self.weights * self.gains)
+        return max(margin, _mcnemar_margin(contributions), unseen_fraction(self.num_videos))
 
     @property
     def replicate_margin(self) -> float:
@@ -279,18 +271,20 @@ class Difference:
     @property
     def low(self) -> float:
         """Lower end of the 95% CI."""
-        return max(-self.limit, self.mean - math.hypot(self._expansion * self.below, self.replicate_margin))
+        return max(-self.limit, self.mean - math.hypot(self.video_margin, self.replicate_margin))
 
     @property
     def high(self) -> float:
         """Upper end of the 95% CI."""
-        return min(self.limit, self.mean + math.hypot(self._expansion * self.above, self.replicate_margin))
+        return min(self.limit, self.mean + math.hypot(self.video_margin, self.replicate_margin))
 
     @property
     def over(self) -> str:
         """Description of the sources of variance that the CI covers."""
         fewer, more = sorted((self.num_first, self.num_second))
-        videos = "videos" if math.isinf(self.group_dof) else "groups of videos"
+        videos = "videos"
+        if self.num_groups < self.num_videos:
+            videos = f"{self.num_groups} groups of videos" if self.num_groups > 1 else "the videos of one group"
         if more < MIN_REPLICATES:
             sources = f"{videos} only; fewer than {MIN_REPLICATES} seeds"
         elif fewer >= MIN_REPLICATES:
@@ -331,28 +325,50 @@ def difference_of_videos(
         first: (R1, N), the metric of each replicate on each video.
         second: (R2, N), the same for the experiment that is subtracted.
         paired: Whether replicate k of both has the same seed.
-        resampled: The bootstrap groups. None resamples single videos.
+        resampled: The videos and their groups. None stands for unrelated videos that no other split contains.
         limit: The largest possible magnitude of the difference, which is 1 for an accuracy.
     """
-    values = first.mean(axis=0) - second.mean(axis=0)
-    draws = _resampled_means(values, np.arange(len(values)) if resampled is None else resampled.of_videos)
-    return Difference.of_replicates(
-        first.mean(axis=1), second.mean(axis=1), draws, len(values), paired, resampled, limit
+    num_videos = first.shape[1]
+    if resampled is None:
+        ids = [object() for _ in range(num_videos)]
+        resampled = ResampledGroups(ids, ids)
+
+    variances = []
+    for replicates in [first - second] if paired else [first, second]:
+        count = len(replicates)
+        if count >= MIN_REPLICATES:
+            variances.append((float(replicates.mean(axis=1).var(ddof=1)) / count, count - 1))
+
+    return Difference(
+        gains=first.mean(axis=0) - second.mean(axis=0),
+        weights=np.full(num_videos, 1 / num_videos),
+        videos=resampled,
+        num_first=len(first),
+        num_second=len(second),
+        paired=paired,
+        error=math.sqrt(sum(variance for variance, _ in variances)),
+        degrees=_welch_dof(variances),
+        num_splits=1,
+        limit=limit,
     )
 
 
-def _resampled_means(values: np.ndarray, of_videos: np.ndarray) -> np.ndarray:
-    """Return (NUM_RESAMPLES,) cluster-bootstrap means of ``values``, with a fixed seed. Group ids are 0 … G − 1."""
-    groups = np.stack([np.bincount(of_videos, values), np.bincount(of_videos)], axis=1)
-    # Groups with the same sum and size are interchangeable, so keep only the distinct ones.
-    distinct, counts = np.unique(groups, axis=0, return_counts=True)
-    generator = np.random.default_rng(0)
-    # Work in chunks to bound memory: a continuous metric has a distinct value per video.
-    chunk_size = max(1, MAX_CHUNK_ITEMS // len(distinct))
-    chunks = []
-    for start in range(0, NUM_RESAMPLES, chunk_size):
-        size = min(chunk_size, NUM_RESAMPLES - start)
-        chunks.append(generator.multinomial(len(groups), counts / len(groups), size) @ distinct)
-    totals = np.concatenate(chunks)
-    means: np.ndarray = totals[:, 0] / totals[:, 1]
-    return means
+def pseudo_values(statistic: Statistic, videos: ResampledGroups) -> np.ndarray:
+    """Express a metric such as mAP as a mean over videos, with Tukey's jackknife pseudo-values.
+
+    Beyond ``NUM_RECOMPUTED`` videos, they are left out in blocks that follow the groups. The first video of a block
+    then carries the effect of all of them, which preserves the variance.
+
+    Returns:
+        (N,) values for ``difference_of_videos``, whose mean is the metric.
+    """
+    num_videos = len(videos.ids)
+    value = statistic(np.ones(num_videos, np.int64))
+    by_group = np.argsort(_indices(videos.groups), kind="stable")
+
+    effects = np.zeros(num_videos)
+    for block in np.array_split(by_group, min(num_videos, NUM_RECOMPUTED)):
+        counts = np.ones(num_videos, np.int64)
+        counts[block] = 0
+        effects[block[0]] = counts.sum() * np.nan_to_num(value - statistic(counts))
+    return np.asarray(value + effects - effects.mean())

@@ -89,11 +89,15 @@ class Comparison:
         """Whether the difference is significant, and in which direction."""
         if self.difference is None:
             return "not comparable"
-        if self.difference.num_videos <= self.difference.num_splits:
+        if self.difference.num_videos == 1:
             return "too few videos"
-        if self.difference.low <= 0 <= self.difference.high:
+        # An interval whose end is displayed as 0.0 does not exclude 0.
+        low, high = (
+            round(self.column.factor * end, self.column.decimals) for end in (self.difference.low, self.difference.high)
+        )
+        if not (low > 0 or high < 0):
             return "not significant"
-        direction = "better" if (self.difference.low > 0) == self.column.higher_is_better else "worse"
+        direction = "better" if (low > 0) == self.column.higher_is_better else "worse"
         # With too few replicates the CI omits run-to-run variance, so it says nothing about the methods in general.
         has_few_replicates = min(self.difference.num_first, self.difference.num_second) < MIN_REPLICATES
         return f"{direction} in these runs" if has_few_replicates else direction

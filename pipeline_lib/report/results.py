@@ -19,7 +19,7 @@ from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.text import text_table
 
 Groups = Mapping[str, str]
-"""Video id → group. The bootstrap resamples the videos of a group together."""
+"""Video id → group. Confidence intervals treat the videos of a group as one unit."""
 Item = TypeVar("Item")
 Key = TypeVar("Key")
 
@@ -364,8 +364,7 @@ class Presentation(ABC):
             cells.append(column.signed(row.difference))
             if row.interval:
                 entry["low"], entry["high"] = low, high = row.interval
-                # A zero-width bootstrap CI (one video, or all videos agree) is degenerate, so hide it.
-                cells.append("–" if low == high else f"{column.signed(low)} … {column.signed(high)}")
+                cells.append("–" if row.num_examples == 1 else f"{column.signed(low)} … {column.signed(high)}")
             entries.append(entry | {"difference": row.difference})
             rows.append(cells)
 

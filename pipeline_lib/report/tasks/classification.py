@@ -1,7 +1,6 @@
 """Report content for classification: accuracies, confusion, mistakes and the distance of two models' logits."""
 
 from collections.abc import Mapping, Sequence
-from dataclasses import replace
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -9,7 +8,7 @@ import numpy as np
 import pandas as pd
 from scipy.special import log_softmax
 
-from pipeline_lib.metrics.intervals import Difference, ResampledGroups, difference_of_videos, unseen_fraction
+from pipeline_lib.metrics.intervals import Difference, ResampledGroups, difference_of_videos
 from pipeline_lib.report.results import (
     ClassDifference,
     Groups,
@@ -97,11 +96,7 @@ class ClassificationPresentation(Presentation):
             [ClassificationMetrics(replicate).videos["top1"].loc[ids] for replicate in replicates], float
         )
         resampled = ResampledGroups.of(ids, groups)
-        difference = difference_of_videos(*split.separate(correct), split.paired, resampled, limit=1.0)
-        if difference.mean == difference.below == difference.above == 0:
-            bound = unseen_fraction(difference.num_videos)
-            return replace(difference, below=bound, above=bound)
-        return difference
+        return difference_of_videos(*split.separate(correct), split.paired, resampled, limit=1.0)
 
     def class_scores(self, result: Result) -> pd.DataFrame:
         """Pool each class's accuracy over the replicates."""

@@ -12,7 +12,7 @@ import simplejpeg
 
 from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.artifacts.manifest_summary import frames_shards
-from pipeline_lib.metrics.intervals import Difference, ResampledGroups, resamples
+from pipeline_lib.metrics.intervals import Difference, ResampledGroups, difference_of_videos, pseudo_values
 from pipeline_lib.report.results import (
     ClassDifference,
     Groups,
@@ -175,17 +175,14 @@ class DetectionPresentation(Presentation):
         """Compute the frame-mAP difference. It is not a mean over videos, so every resample recomputes it."""
         replicates, ids, videos = _compared(split)
         resampled = ResampledGroups.of(ids, groups)
-        matches = [replicate.match(replicate.evaluator) for replicate in replicates]
 
-        def maps(counts: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
+        def values_of(index: int) -> np.ndarray:
+            match = replicates[index].match(replicates[index].evaluator)
             # Index −1 selects the appended weight 0.
-            values = [match.mean(np.append(counts, 0)[video]) for match, video in zip(matches, videos, strict=True)]
-            return split.separate(np.array(values))
+            return pseudo_values(lambda counts: match.mean(np.append(counts, 0)[videos[index]]), resampled)
 
-        resampled_maps = (maps(counts[resampled.of_videos]) for counts in resamples(len(resampled.names)))
-        draws = np.array([ours.mean() - theirs.mean() for ours, theirs in resampled_maps])
-        first_maps, second_maps = maps(np.ones(len(ids), np.int64))
-        return Difference.of_replicates(first_maps, second_maps, draws, len(ids), split.paired, resampled, limit=1.0)
+        values = np.array([values_of(index) for index in range(len(replicates))])
+        return difference_of_videos(*split.separate(values), split.paired, resampled, limit=1.0)
 
     def class_scores(self, result: Result) -> pd.DataFrame:
         """Average each class's AP over the replicates. ``chance`` is its frequency in percent."""

@@ -1,7 +1,6 @@
 """Report content for multi-label classification: mAP, F1 and the average precision of each class."""
 
 from collections.abc import Mapping
-from dataclasses import replace
 from statistics import fmean
 from typing import Any, NamedTuple
 
@@ -9,7 +8,7 @@ import numpy as np
 import pandas as pd
 
 from pipeline_lib.metrics import classification
-from pipeline_lib.metrics.intervals import Difference, ResampledGroups, resamples, unseen_fraction
+from pipeline_lib.metrics.intervals import Difference, ResampledGroups, difference_of_videos, pseudo_values
 from pipeline_lib.report.results import (
     ClassDifference,
     Groups,
@@ -58,27 +57,12 @@ class MultiLabelPresentation(Presentation):
         return bool(metrics["metrics"]["map_interval_low"] <= prevalence)
 
     def difference(self, split: SplitReplicates, groups: Groups) -> Difference:
-        """Compute the mAP difference, with a paired bootstrap over groups of videos."""
+        """Compute the mAP difference, with a paired jackknife over groups of videos."""
         ids, replicates = _read_common_videos(split)
         statistics = [classification.mean_average_precision(logits, labels) for _, logits, labels in replicates]
-
-        def evaluate(weights: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
-            return split.separate(np.array([statistic(weights) for statistic in statistics]))
-
         resampled = ResampledGroups.of(ids, groups)
-        draws = []
-        for counts in resamples(len(resampled.names)):
-            first, second = evaluate(counts[resampled.of_videos])
-            draws.append(first.mean() - second.mean())
-
-        first, second = evaluate(np.ones(len(ids), np.int64))
-        difference = Difference.of_replicates(
-            first, second, np.array(draws), len(ids), split.paired, resampled, limit=1.0
-        )
-        if difference.mean == difference.below == difference.above == 0:
-            bound = unseen_fraction(len(ids))
-            return replace(difference, below=bound, above=bound)
-        return difference
+        values = np.array([pseudo_values(statistic, resampled) for statistic in statistics])
+        return difference_of_videos(*split.separate(values), split.paired, resampled, limit=1.0)
 
     def class_scores(self, result: Result) -> pd.DataFrame:
         """Average each class's AP over the replicates."""

@@ -32,7 +32,7 @@ def mean_error(replicates: Sequence[Sequence[Path]]) -> tuple[float, float, floa
         _, errors = errors_of_replicates(paths, map(str, paths))
         per_split.append(difference_of_videos(errors, np.zeros((1, errors.shape[1])), paired=False))
     error = Difference.of_splits(per_split)
-    return error.mean, error.low, error.high
+    return error.mean, max(0.0, error.low), error.high
 
 
 def compute_metrics(predictions: Path) -> dict[str, Any]:

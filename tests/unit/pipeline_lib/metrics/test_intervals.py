@@ -4,6 +4,7 @@ import numpy as np
 import pytest
 from scipy import stats
 
+from pipeline_lib.metrics.classification import mean_average_precision
 from pipeline_lib.metrics.intervals import (
     Difference,
     Estimate,
@@ -12,6 +13,7 @@ from pipeline_lib.metrics.intervals import (
     bootstrap,
     difference_of_videos,
     paired_interval,
+    pseudo_values,
 )
 
 
@@ -29,7 +31,7 @@ def test_groups_of_identical_videos_give_a_t_interval_over_groups(num_groups: in
     actual = gained(gains, 25)
     expected = stats.ttest_1samp(gains, 0).confidence_interval(0.95)
     # A plain bootstrap over six groups would be 30% narrower.
-    assert (actual.low, actual.high) == pytest.approx(tuple(expected), rel=0.06)
+    assert (actual.low, actual.high) == pytest.approx(tuple(expected), rel=1e-9)
     assert "groups" in actual.over
 
 
@@ -46,50 +48,116 @@ def test_groups_are_weighted_by_their_number_of_videos() -> None:
     assert (actual.low, actual.high) == pytest.approx(tuple(expected.confidence_interval), abs=0.015)
 
 
+def is_significant(difference: Difference) -> bool:
+    return difference.low > 0 or difference.high < 0
+
+
+def simulate(
+    random: np.random.Generator,
+    num_videos: int,
+    num_groups: int,
+    correlation: float,
+    num_folds: int = 1,
+    num_seeds: int = 1,
+    multi_label: bool = False,
+    lead: float = 0.0,
+) -> Difference:
+    """Compare two models on groups of unequal sizes, within which each model's errors have this correlation."""
+    shares = random.dirichlet(np.ones(num_groups))
+    groups = np.append(np.arange(num_groups), random.choice(num_groups, num_videos - num_groups, p=shares))
+    skill = correlation**0.5 * random.normal(size=(2, 1, num_groups, 3))[:, :, groups]
+    skill = 0.3 + skill + (1 - correlation) ** 0.5 * random.normal(size=(2, num_seeds, num_videos, 3))
+    skill[0] += lead
+
+    folds = []
+    for fold in range(min(num_folds, num_groups)):
+        rows = np.flatnonzero(groups % num_folds == fold)
+        videos = ResampledGroups(rows.tolist(), groups[rows].tolist())
+        values = (skill[:, :, rows, 0] > 0).astype(float)
+        if multi_label:
+            labels = random.random((len(rows), 3)) < 0.3
+            labels[0, 0] = True
+            for run in np.ndindex(2, num_seeds):
+                scores = np.where(labels, 1, -1) * skill[run][rows]
+                values[run] = pseudo_values(mean_average_precision(scores, labels), videos)
+        folds.append(difference_of_videos(*values, resampled=videos, limit=1.0))
+    return Difference.of_splits(folds)
+
+
 @pytest.mark.slow
-@pytest.mark.parametrize(("num_groups", "num_splits"), [(5, 1), (4, 4), (30, 1)])
-def test_equal_methods_rarely_differ_significantly_with_grouped_videos(num_groups: int, num_splits: int) -> None:
+@pytest.mark.parametrize("sizes", [(5, 5), (20, 20), (60, 2), (60, 4), (500, 3), (120, 6), (200, 20), (500, 100)])
+@pytest.mark.parametrize(("correlation", "num_folds", "num_seeds"), [(0, 1, 1), (0.5, 3, 1), (0.5, 1, 3), (1, 1, 1)])
+def test_equally_accurate_models_rarely_differ_significantly(
+    sizes: tuple[int, int], correlation: float, num_folds: int, num_seeds: int
+) -> None:
     random = np.random.default_rng(0)
+    verdicts = [is_significant(simulate(random, *sizes, correlation, num_folds, num_seeds)) for _ in range(1000)]
+    assert np.mean(verdicts) <= 0.07
 
-    def is_clear() -> bool:
-        actual = Difference.of_splits(
-            [gained(random.normal(size=num_groups), 10, split * num_groups) for split in range(num_splits)]
-        )
-        return actual.low > 0 or actual.high < 0
 
-    # A bootstrap over single videos would be wrong in half of the cases.
-    assert np.mean([is_clear() for _ in range(150)]) <= 0.1
+@pytest.mark.slow
+@pytest.mark.parametrize(("num_videos", "num_groups", "num_folds"), [(6, 6, 1), (30, 30, 1), (40, 6, 3)])
+def test_models_of_equal_map_rarely_differ_significantly(num_videos: int, num_groups: int, num_folds: int) -> None:
+    random = np.random.default_rng(0)
+    differences = [simulate(random, num_videos, num_groups, 0.5, num_folds, multi_label=True) for _ in range(300)]
+    assert np.mean(list(map(is_significant, differences))) <= 0.07
+
+
+@pytest.mark.parametrize("multi_label", [False, True])
+def test_a_better_model_is_significantly_better(multi_label: bool) -> None:
+    assert simulate(np.random.default_rng(0), 300, 30, 0.1, num_folds=3, multi_label=multi_label, lead=0.7).low > 0
+
+
+@pytest.mark.parametrize("num_ties", [0, 3, 200])
+def test_few_disagreements_get_the_verdict_of_the_exact_mcnemar_test(num_ties: int) -> None:
+    for wins in range(1, 13):
+        for losses in range(4):
+            gains = np.repeat([[1.0, -1.0, 0.0]], [wins, losses, num_ties], axis=1)
+            difference = difference_of_videos(gains.clip(0), (-gains).clip(0), limit=1.0)
+            assert is_significant(difference) == (stats.binomtest(wins, wins + losses).pvalue < 0.05)
+
+
+@pytest.mark.parametrize(("num_videos", "tolerance"), [(50, 1e-9), (3000, 0.15)])
+def test_the_pseudo_values_of_a_mean_have_its_value_and_variance(num_videos: int, tolerance: float) -> None:
+    values = np.random.default_rng(0).random(num_videos)
+    videos = ResampledGroups(range(num_videos), range(num_videos))
+    actual = pseudo_values(lambda counts: np.average(values, weights=counts), videos)
+    assert actual.mean() == pytest.approx(values.mean())
+    assert actual.std() == pytest.approx(values.std(), rel=tolerance)
 
 
 def test_splits_with_the_same_videos_do_not_narrow_the_interval() -> None:
-    gains = np.random.default_rng(0).normal(size=200)
+    gains = np.tile(np.random.default_rng(0).normal(size=100), 2)
     one = gained(gains, 3)
-    widths = {
-        shared: (both := Difference.of_splits([one, gained(gains, 3, 200 - shared)])).high - both.low
-        for shared in (200, 100, 0)
-    }
-    # The mean of two errors with equal variance and correlation r has (1 + r) / 2 of that variance.
-    expected = {shared: (one.high - one.low) * np.sqrt((1 + shared / 200) / 2) for shared in widths}
-    assert widths == pytest.approx(expected, rel=0.01)
+    for shared in (200, 100, 0):
+        both = Difference.of_splits([one, gained(gains, 3, 200 - shared)])
+        # The mean of two errors with equal variance and correlation r has (1 + r) / 2 of that variance.
+        assert both.high - both.low == pytest.approx((one.high - one.low) * np.sqrt((1 + shared / 200) / 2), rel=0.01)
+        assert both.num_groups == 400 - shared
     few = gained(gains[:4], 3)
     assert Difference.of_splits([few, few]).low == pytest.approx(few.low)
+    assert Difference.of_splits([few, few]).num_videos == few.num_videos
 
 
-def test_a_split_with_few_groups_dominates_the_combined_interval() -> None:
-    few, many = gained(np.array([-1.0, 0.0, 0.5, 2.0]), 10), gained(np.linspace(-0.01, 0.01, 500), 1, 4)
-    both = Difference.of_splits([few, many])
-    assert both.high - both.low == pytest.approx((few.high - few.low) / 2, rel=0.01)
+def test_folds_of_one_group_each_give_a_t_interval_over_groups() -> None:
+    gains = np.array([-1.0, 0.0, 0.5, 2.0])
+    actual = Difference.of_splits([gained(gains[[fold]], 10 + fold, fold) for fold in range(4)])
+    assert (actual.low, actual.high) == pytest.approx(tuple(stats.ttest_1samp(gains, 0).confidence_interval()))
 
 
-def test_videos_are_resampled_individually_without_enough_groups() -> None:
-    ids = ["a", "b", "c", "d"]
-    some = ResampledGroups.of(ids, {"a": "video", "c": "video", "unevaluated": "other"})
-    assert (some.names, some.of_videos.tolist()) == (("video", "b", "d"), [0, 1, 0, 2])
-    values = np.array([[1.0, 0.0, 1.0, 0.0]])
-    alone = difference_of_videos(values, 0 * values)
-    for groups in (None, dict.fromkeys(ids, "video"), {"a": "video", "b": "video", "c": "other", "d": "other"}):
-        actual = difference_of_videos(values, 0 * values, resampled=ResampledGroups.of(ids, groups))
-        assert (actual.low, actual.high, actual.over) == (alone.low, alone.high, alone.over)
+@pytest.mark.slow
+def test_a_split_with_few_groups_keeps_the_error_rate_of_the_combined_interval() -> None:
+    random = np.random.default_rng(0)
+    many = gained(np.linspace(-0.01, 0.01, 100), 1, 4)
+    differences = [Difference.of_splits([gained(random.normal(size=4), 10), many]) for _ in range(1000)]
+    assert np.mean(list(map(is_significant, differences))) <= 0.07
+
+
+@pytest.mark.parametrize(("groups", "expected"), [("a", True), ("ab", False), ("abc", True)])
+def test_two_groups_cannot_tell_models_apart(groups: str, expected: bool) -> None:
+    videos = ResampledGroups(range(30), list(30 * groups)[:30])
+    difference = difference_of_videos(np.ones((1, 30)), np.zeros((1, 30)), resampled=videos, limit=1.0)
+    assert is_significant(difference) == expected
 
 
 def accuracy(correct: np.ndarray, groups: np.ndarray) -> Estimate:
@@ -138,26 +206,6 @@ def test_equal_models_rarely_differ_significantly_with_three_groups(sizes: list[
 @pytest.mark.slow
 def test_a_true_gain_is_detected() -> None:
     assert significant_fraction([20] * 20, spread=0.05, gain=0.15, num_trials=30) >= 0.8
-
-
-def test_the_bootstrap_over_few_groups_gets_bessels_correction() -> None:
-    groups = ResampledGroups(tuple("abcd"), np.arange(8) // 2)
-    difference = Difference.of_replicates(
-        np.array([0.6]), np.array([0.5]), np.linspace(-1, 1, 201), 8, resampled=groups
-    )
-    assert (difference.below, difference.above) == pytest.approx(np.array([1.05, 0.85]) * (4 / 3) ** 0.5)
-
-
-def test_one_sided_bootstrap_samples_add_no_margin_on_the_other_side() -> None:
-    replicates = (np.array([0.6]), np.array([0.5]))
-    assert Difference.of_replicates(*replicates, np.array([0.3, 0.4]), 8).low == pytest.approx(0.1)
-    assert Difference.of_replicates(*replicates, np.array([-0.3, -0.4]), 8).high == pytest.approx(0.1)
-
-
-def test_splits_combine_their_degrees_of_freedom_as_in_welchs_test():
-    samples = [np.array([1.0, 4, 2, 9]), np.array([3.0, 1, 2, 5, 4, 3, 7])]
-    splits = [Difference(0, 0.3 * stats.sem(one), 0.5 * stats.sem(one), 50, group_dof=len(one) - 1) for one in samples]
-    assert Difference.of_splits(splits).group_dof == pytest.approx(stats.ttest_ind(*samples, equal_var=False).df)
 
 
 def test_interval_bounds_are_rounded_outward():

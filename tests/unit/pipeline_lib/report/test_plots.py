@@ -20,7 +20,7 @@ from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.artifacts.tables import write_table
 from pipeline_lib.config.experiments import EvalConfig
 from pipeline_lib.config.job_specs import ReportedExperiment, ReportSpec
-from pipeline_lib.metrics.intervals import Difference
+from pipeline_lib.metrics.intervals import Difference, difference_of_videos
 from pipeline_lib.report import classes as class_report
 from pipeline_lib.report.build import PLOTS
 from pipeline_lib.report.collect import Comparison, DatasetSummary, Report
@@ -112,7 +112,7 @@ def test_a_class_must_change_by_over_a_tenth_of_a_point_to_count_as_better_or_wo
     monkeypatch.setattr(of_classes.PRESENTATION, "class_differences", lambda *_: rows)
     both = result(network("r3d_18"), "clips_1", 0.5)
     compared = report(both)
-    compared.comparisons = [Comparison(both, both, Difference(0.0, 0.1, 0.1, 54))]
+    compared.comparisons = [Comparison(both, both, difference_of_videos(*np.zeros((2, 1, 54)), limit=1.0))]
     (drawn,) = class_report.draw_gains(compared)
     assert "1 classes better, 3 equal (±0.1 points), 2 worse" in drawn.caption
     np.testing.assert_allclose([bar.get_width() for bar in drawn.figure.axes[0].patches], 100 * np.array(changes))
@@ -142,19 +142,22 @@ def test_class_differences_are_pooled_over_all_splits(monkeypatch: pytest.Monkey
         ((5, 5), 0.2, "better"),
         ((5, 5), -0.2, "worse"),
         ((5, 5), 0.01, "not significant"),
+        # The interval starts at 0.03 points, which is displayed as 0.0.
+        ((5, 5), 0.1, "not significant"),
         ((1, 1), 0.2, "better in these runs"),
         ((5, 1), -0.2, "worse in these runs"),
     ],
 )
 def test_a_single_run_gives_no_significant_difference(replicates: tuple[int, int], mean: float, expected: str) -> None:
     both = result(network("r3d_18"), "clips_1", 0.5)
-    actual = Difference(mean, 0.1, 0.1, 100, num_first=replicates[0], num_second=replicates[1], error=0.01, degrees=8.0)
+    first = mean + np.tile([-0.5, 0.5], (replicates[0], 50))
+    actual = difference_of_videos(first, np.zeros((replicates[1], 100)), paired=False)
     assert Comparison(both, both, actual).verdict == expected
 
 
 def test_one_video_per_split_gives_no_significant_difference() -> None:
     both = result(network("r3d_18"), "clips_1", 0.5)
-    alone = Difference(0.2, 0.0, 0.0, 1, num_first=5, num_second=5, error=0.01, degrees=8.0)
+    alone = difference_of_videos(np.ones((5, 1)), np.zeros((5, 1)))
     assert Comparison(both, both, alone).verdict == "too few videos"
     assert Comparison(both, both, Difference.of_splits([alone, alone])).verdict == "too few videos"
 

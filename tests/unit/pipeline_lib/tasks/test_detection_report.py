@@ -214,7 +214,7 @@ def test_detectors_are_compared_on_their_common_videos(tmp_path: Path) -> None:
     actual, expected = (
         PRESENTATION.difference(SplitReplicates([paths[one]], [paths["flow"]]), {}) for one in ("rgb", "part")
     )
-    assert actual == expected and actual.num_videos == 2 and actual.mean > 0
+    assert actual.as_data() == expected.as_data() and actual.num_videos == 2 and actual.mean > 0
     classes = PRESENTATION.class_differences(SplitReplicates([paths["rgb"]], [paths["flow"]]))
     assert classes == PRESENTATION.class_differences(SplitReplicates([paths["part"]], [paths["flow"]]))
     assert [row.num_examples for row in classes] == [2 * FRAMES] * 2
@@ -222,9 +222,9 @@ def test_detectors_are_compared_on_their_common_videos(tmp_path: Path) -> None:
 
 def test_the_interval_between_two_detectors_resamples_groups(tmp_path: Path) -> None:
     right, wrong = np.tile(np.eye(2), (FRAMES, 1)), np.tile(np.eye(2)[::-1], (FRAMES, 1))
-    ours = write_videos(tmp_path / "ours.h5", [right] * 12)
-    theirs = write_videos(tmp_path / "theirs.h5", [right] * 8 + [wrong] * 4)
-    groups = {f"video{number}": f"camera{number // 4}" for number in range(12)}
+    ours = write_videos(tmp_path / "ours.h5", [right] * 24)
+    theirs = write_videos(tmp_path / "theirs.h5", [right] * 16 + [wrong] * 8)
+    groups = {f"video{number}": f"camera{number // 8}" for number in range(24)}
     alone, grouped = (
         DetectionPresentation().difference(SplitReplicates([ours], [theirs]), one) for one in ({}, groups)
     )

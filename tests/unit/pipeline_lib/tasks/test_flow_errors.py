@@ -149,7 +149,9 @@ def test_metrics_and_differences_are_means_over_videos(tmp_path: Path) -> None:
     assert (actual["num_videos"], actual["num_clips"], actual["manifest"]) == (3, 6, "m")
     assert actual["metrics"]["end_point_error"] == pytest.approx(2.0)
     assert actual["metrics"]["end_point_error_zeros"] == pytest.approx(2.0)
-    assert 1.0 <= actual["metrics"]["end_point_error_interval_low"] < 2.0
+    # Student's interval is 2 ± 4.303 / √3, and an error cannot be negative.
+    assert actual["metrics"]["end_point_error_interval_low"] == 0
+    assert actual["metrics"]["end_point_error_interval_high"] == pytest.approx(4.484, abs=1e-3)
     assert not any(name.startswith("true_") for name in actual["metrics"])
     assert actual["metrics"]["moving_fraction"] == 0 and "moving_end_point_error" not in actual["metrics"]
     difference = PRESENTATION.difference(SplitReplicates([first], [second]), {})
@@ -157,7 +159,7 @@ def test_metrics_and_differences_are_means_over_videos(tmp_path: Path) -> None:
     assert difference.num_videos == 2
     assert "−0.500 px" in PRESENTATION.comparison(first, second).text(10)
     four = write(tmp_path / "four.h5", dict.fromkeys("abcd", 1.0))
-    assert PRESENTATION.difference(SplitReplicates([four], [four]), {"a": "video", "b": "video"}).group_dof == 2
+    assert PRESENTATION.difference(SplitReplicates([four], [four]), {"a": "video", "b": "video"}).num_groups == 3
     other = write(tmp_path / "other.h5", {"a": 1.0}, manifest="n")
     with pytest.raises(UserError, match="manifests"):
         PRESENTATION.difference(SplitReplicates([first], [other]), {})

@@ -162,7 +162,7 @@ def test_the_interval_contains_the_proportions_that_a_score_test_does_not_reject
     assert (low == 0.0) == (correct == 0) and (high == 1.0) == (correct == trials)
 
 
-def test_the_bootstrap_over_videos_matches_scipy_and_covers_the_normal_interval() -> None:
+def test_the_interval_over_videos_matches_a_bootstrap_and_the_normal_interval() -> None:
     values = np.random.default_rng(1).choice([-1.0, 0.0, 1.0], p=[0.1, 0.6, 0.3], size=400)
     actual = difference_of_videos(np.maximum(values, 0)[None], np.maximum(-values, 0)[None])
     expected = stats.bootstrap((values,), np.mean, n_resamples=10_000, method="percentile", random_state=2)
@@ -170,7 +170,7 @@ def test_the_bootstrap_over_videos_matches_scipy_and_covers_the_normal_interval(
     assert actual.high == pytest.approx(expected.confidence_interval.high, abs=0.008)
     half = 1.96 * values.std() / np.sqrt(len(values))
     assert (actual.low, actual.high) == pytest.approx((values.mean() - half, values.mean() + half), abs=0.01)
-    assert difference_of_videos(np.maximum(values, 0)[None], np.maximum(-values, 0)[None]) == actual
+    assert difference_of_videos(np.maximum(values, 0)[None], np.maximum(-values, 0)[None]).low == actual.low
 
 
 def test_paired_difference_is_the_difference_of_the_accuracies() -> None:
@@ -271,8 +271,9 @@ def test_the_difference_over_splits_is_their_mean_with_an_interval_over_all_vide
 def test_unequal_variances_across_splits_give_welchs_interval() -> None:
     random = np.random.default_rng(0)
     splits = [random.normal(0, spread, size=5) for spread in (0.09, 0.01)]
+    splits = [runs - runs.mean() + 0.1 for runs in splits]
     # The videos add no variance, so the interval depends only on the runs.
-    actual = [Difference.of_replicates(runs, np.zeros(5), np.full(9, runs.mean()), 100) for runs in splits]
+    actual = [difference_of_videos(np.tile(runs[:, None], 100), np.zeros((5, 100))) for runs in splits]
     together = Difference.of_splits(actual)
     # The mean of two splits is half the difference between the first and the negated second.
     expected = stats.ttest_ind(splits[0], -splits[1], equal_var=False).confidence_interval(0.95)
@@ -321,7 +322,7 @@ def test_ensembles_and_differences_use_the_common_videos(first_lacks: set[int], 
         assert actual.videos == expected.videos
         np.testing.assert_array_equal(whole(actual).logits, whole(expected).logits)
         np.testing.assert_array_equal(whole(actual).video, whole(expected).video)
-    assert paired_difference([one], [other]) == paired_difference(*([each] for each in common))
+    assert paired_difference([one], [other]).as_data() == paired_difference(*([each] for each in common)).as_data()
 
 
 def test_no_common_video_is_an_error(tmp_path: Path) -> None:
@@ -353,7 +354,7 @@ def test_a_class_with_one_video_has_no_interval(tmp_path: Path) -> None:
         score_files.write_scores(tmp_path / f"{name}.h5", videos, names, np.ones(4, int), [clips], {})
     shown = PRESENTATION.comparison(tmp_path / "first.h5", tmp_path / "second.h5").text(2).splitlines()
     assert re.fullmatch(r"walk +1 +100\.0 +0\.0 +\+100\.0 +–", shown[-2])
-    assert re.fullmatch(r"run +3 +66\.7 +33\.3 +\+33\.3 +\+0\.0 … \+100\.0", shown[-1])
+    assert re.fullmatch(r"run +3 +66\.7 +33\.3 +\+33\.3 +−100\.0 … \+100\.0", shown[-1])
 
 
 def test_distance_equals_scipy() -> None:
