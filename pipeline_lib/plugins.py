@@ -92,7 +92,7 @@ def register_model(name: str, *, layers: Sequence[str], head: str | None = None)
 
 
 def register_objective(
-    name: str, *, modalities: Sequence[str] = (), teacher: bool = False
+    name: str, *, modalities: Sequence[str] = (), teacher: bool = False, teacher_logits: bool = True
 ) -> Callable[[Function], Function]:
     """Register a loss function as ``objective.name``. The trained model is evaluated as a classifier.
 
@@ -106,6 +106,8 @@ def register_objective(
         name: The objective's name in configs.
         modalities: Clips that the loss reads itself, in addition to the inputs of student and teacher.
         teacher: Whether the experiment needs a ``teacher``.
+        teacher_logits: Whether ``teacher`` returns ``logits``, for which it must predict all of the student's classes.
+            Pass False to distill only the features of a teacher that has other classes, or none.
 
     Examples:
         >>> import torch.nn.functional as F
@@ -122,7 +124,8 @@ def register_objective(
             raise UserError(f"objective `{name}`: modalities must be a list of rgb and flow, not {modalities!r}.")
         inputs = ("batch", "student", "teacher") if teacher else ("batch", "student")
         options = _options(name, function, Section, inputs)
-        add_plugin("objective", name, BUILTIN_OBJECTIVES, Plugin(module, function, options, tuple(modalities), teacher))
+        plugin = Plugin(module, function, options, tuple(modalities), teacher, teacher and teacher_logits)
+        add_plugin("objective", name, BUILTIN_OBJECTIVES, plugin)
         return function
 
     return register

@@ -38,7 +38,7 @@ def cosine(student, teacher):
     return 1 - F.cosine_similarity(student.flatten(1), teacher.flatten(1)).mean()
 
 
-@register_objective("attention_transfer", teacher=True)
+@register_objective("attention_transfer", teacher=True, teacher_logits=False)
 def attention_transfer(batch, student, teacher, layer: str = "stage1", weight: float = 1.0):
     """Match the teacher's attention maps (Zagoruyko and Komodakis 2017, equation 2)."""
     outputs, targets = student(batch, layer), teacher(batch, layer)

@@ -29,6 +29,8 @@ class ObjectiveSettings(Section):
     """Whether the model has a classifier. Otherwise it outputs pooled features."""
     needs_teacher: ClassVar[bool] = False
     """Whether the objective needs a frozen teacher from another experiment."""
+    feature_distillation_hint: ClassVar[str] = "set `objective.endpoint` to the name of a layer"
+    """How to distill features instead of logits, for error messages."""
     resamples_for_teacher: ClassVar[bool] = False
     """Whether the teacher can get its clips at another size and stride than the student."""
     copies_teacher: ClassVar[bool] = False

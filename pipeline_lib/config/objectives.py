@@ -134,6 +134,8 @@ class Distillation(LabelLoss):
     def _check_options(self) -> "Distillation":
         if (self.endpoint == "logits") != self.distills_logits:
             raise ValueError("teacher_endpoint: logits are distilled from logits, features from features")
+        if not self.ce_weight and not self.distill_weight:
+            raise ValueError("distill_weight: with `ce_weight: 0` too, the loss is always 0; make one of them positive")
         if self.temperature != 1.0 and self.distance != "kl":
             raise ValueError(f"temperature: `{self.distance}` has none; set distance to kl, or leave it out")
         return self
@@ -349,6 +351,11 @@ class PluginObjective(ObjectiveSettings):
     module: ClassVar[str] = "pipeline_lib.objectives.plugin"
     modalities: ClassVar[tuple[str, ...]] = ("rgb", "flow", "rgb+flow")
     unsuited: ClassVar[dict[str, str]] = {"mixup": "gets one label per clip"}
+    feature_distillation_hint: ClassVar[str] = "pass `teacher_logits=False` to register_objective"
+
+    @property
+    def distills_logits(self) -> bool:
+        return PLUGINS["objective"][self.name].distills_logits
 
     @property
     def needs_teacher(self) -> bool:  # type: ignore[override]

@@ -191,13 +191,14 @@ def eval_modalities(task: str, modality: str) -> tuple[str, ...]:
 
 
 class Plugin(NamedTuple):
-    """A registered function. ``module`` stands for its code in ``code_identity``; the last two describe objectives."""
+    """A registered function. ``module`` stands for its code in ``code_identity``. Later fields describe objectives."""
 
     module: str
     function: Callable[..., Any]
     options: type[Section] = Section
     modalities: tuple[str, ...] = ()
     needs_teacher: bool = False
+    distills_logits: bool = False
 
 
 PLUGINS: dict[str, dict[str, Plugin]] = {"model": {}, "objective": {}, "distance": {}, "dataset": {}, "encoder": {}}

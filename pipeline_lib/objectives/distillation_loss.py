@@ -69,14 +69,14 @@ class DistillationLoss(nn.Module):
         """Compute the loss of a batch.
 
         Args:
-            student: Logits (B, num_classes) or features (B, C, …).
+            student: Logits (B, num_classes) or features (B, C, …). A binary classifier may also give (B,).
             teacher: The teacher's output for the same clips. After pooling, it must have the same shape.
 
         Returns:
             A float32 scalar.
 
         Raises:
-            UserError: If the shapes differ.
+            UserError: If the shapes differ, or if ``kl`` would take a softmax over a single value.
         """
         student = self._prepare(student)
         teacher = self._prepare(teacher.detach())
@@ -96,10 +96,17 @@ class DistillationLoss(nn.Module):
             return per_clip * num_clips / max(num_clips - 1, 1)
         if self.multi_label:
             return _binary_kl(student, teacher, self.temperature)
+        if student.shape[1] == 1:
+            raise UserError(
+                "distance='kl' takes a softmax over dimension 1, which has a single value, so the loss would always "
+                "be 0. Pass multi_label=True for the logit of a binary classifier, or use distance='mse'."
+            )
         return _kl(student, teacher, self.temperature)
 
     def _prepare(self, output: Tensor) -> Tensor:
         output = output.float()
+        if output.dim() < 2:
+            return output.reshape(-1, 1)
         if self.pooled and output.dim() > 2:
             return output.mean(dim=tuple(range(2, output.dim())))
         return output

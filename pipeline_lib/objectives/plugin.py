@@ -10,8 +10,15 @@ from pipeline_lib.objectives.base import Forward, Outputs, TrainingObjective
 from pipeline_lib.utils.errors import UserError
 
 
-def _on_batches(model: Forward, modality: str) -> Callable[..., Outputs]:
-    return lambda batch, *layers: model(input_clip(batch, modality), tuple(dict.fromkeys((*layers, LOGITS))))
+def _on_batches(model: Forward, modality: str, with_logits: bool = True) -> Callable[..., Outputs]:
+    def forward(batch: Outputs, *layers: str) -> Outputs:
+        if with_logits:
+            layers = (*layers, LOGITS)
+        elif not layers or LOGITS in layers:
+            raise UserError("the loss reads the teacher's logits, but was registered with `teacher_logits=False`.")
+        return model(input_clip(batch, modality), tuple(dict.fromkeys(layers)))
+
+    return forward
 
 
 class FunctionObjective(TrainingObjective):
@@ -36,7 +43,7 @@ class FunctionObjective(TrainingObjective):
         """
         models = {"student": _on_batches(student, self.modality)}
         if teacher is not None and self.spec.teacher is not None:
-            models["teacher"] = _on_batches(teacher, self.spec.teacher.modality)
+            models["teacher"] = _on_batches(teacher, self.spec.teacher.modality, self.settings.distills_logits)
 
         result = self.plugin.function(batch=batch, **models, **self.options)
         losses = result if isinstance(result, dict) else {"total": result}

@@ -571,7 +571,7 @@ def _load_teacher(spec: TrainingSpec, layout: Layout, classes: Sequence[str], de
         if spec.objective.distills_logits:
             raise UserError(
                 f"experiment {spec.experiment}: its teacher {path} does not predict all {len(classes)} classes of "
-                f"{spec.dataset}. Choose a teacher that does, or set objective.endpoint to the name of a layer."
+                f"{spec.dataset}. Choose a teacher that does, or {spec.objective.feature_distillation_hint}."
             )
     elif not same_classes(teacher_classes, classes):
         return to_device(_ClassSubsetTeacher(network, list(matches.values())), device).eval()

@@ -173,12 +173,14 @@ class _Checks:
             yield "teacher", f"the objective `{objective.name}` needs a teacher: the name of an experiment."
         if experiment.teacher is not None and not objective.needs_teacher:
             yield "teacher", f"the objective `{objective.name}` uses no teacher; remove it."
+        hint = f"Choose another teacher or, to distill only features, {objective.feature_distillation_hint}."
         if teacher and objective.distills_logits and not teacher.objective.predicts_logits:
-            hint = "Set `objective.endpoint` to the name of a layer, or choose another teacher."
             yield "teacher", f"`{experiment.teacher}` was not trained on video classes, so it has no logits. {hint}"
         elif teacher and objective.distills_logits and teacher.objective.task != objective.task:
             problem = f"only one of the student and its teacher `{experiment.teacher}` has a sigmoid per class"
-            yield "objective.multi_label", f"{problem}, so their logits are not comparable. Set it for both or neither."
+            if hasattr(objective, "multi_label"):
+                hint = "Set it for both or neither."
+            yield "objective.multi_label", f"{problem}, so their logits are not comparable. {hint}"
 
         if experiment.motion is None and "flow" in self.streams:
             yield "motion", f"an experiment with `modality: {experiment.modality}` must set `motion`."

@@ -385,7 +385,8 @@ class Preflight:
             key = "teacher"
             name = replicate.teacher.experiment
             known = self._predicted_classes(replicate.teacher)
-            remedy = f"train a teacher on {replicate.dataset}"
+            hint = replicate.objective.feature_distillation_hint
+            remedy = f"train a teacher on {replicate.dataset}. To distill only features, {hint}"
         else:
             return
         if known is None or set(classes) <= set(known):

@@ -170,3 +170,19 @@ def test_the_distillation_loss_refuses_arguments_that_it_would_ignore(arguments)
 def test_the_distillation_loss_does_not_broadcast():
     with pytest.raises(UserError):
         DistillationLoss()(STUDENT, TEACHER[:1])
+
+
+@pytest.mark.parametrize("shape", [(2,), (2, 1)])
+def test_the_kl_of_a_single_logit_is_binary_or_refused(shape):
+    teacher = torch.tensor([5.0, -5.0]).view(shape)
+    with pytest.raises(UserError, match="multi_label=True"):
+        DistillationLoss("kl")(-teacher, teacher)
+
+    distributions = [torch.distributions.Bernoulli(logits=logits / 4) for logits in (teacher, -teacher)]
+    expected = 4**2 * torch.distributions.kl_divergence(*distributions).mean()
+    torch.testing.assert_close(DistillationLoss("kl", temperature=4, multi_label=True)(-teacher, teacher), expected)
+
+
+def test_one_of_the_loss_weights_must_be_positive():
+    with pytest.raises(ValueError, match="distill_weight"):
+        Distillation(ce_weight=0.0, distill_weight=0.0)
