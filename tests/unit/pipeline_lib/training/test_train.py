@@ -256,14 +256,23 @@ def test_old_weights_are_never_left_next_to_the_log_of_a_new_run(packed, tmp_pat
     assert contents(tmp_path) == before
 
 
+@pytest.fixture(scope="module")
+def competent_teacher(packed: PackedSet) -> TrainingSpec:
+    """Train a teacher that agrees with the labels, so that the two terms of D3D's loss do not compete."""
+    schedule = {"lr": 0.02, "milestones": [60]}
+    recipe = {"steps": 80, "global_batch_size": 16, "dropout": 0.0, "schedule": schedule, "precise_bn_batches": 10}
+    spec = tiny_teacher(packed, experiment="flow_competent", model={"name": "motion_net_small"}, recipe=recipe)
+    assert train(spec, packed.root, packed.layout.experiment("flow_competent", "1", "0"), 0) == 0
+    return spec
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    "objective",
-    # This teacher is wrong on a quarter of the clips, so the cross-entropy would pull the logits away from it.
-    [{"ce_weight": 0.0, "distill_weight": 1.0}, {"endpoint": "Mixed_4f", "ce_weight": 1.0, "distill_weight": 100.0}],
-    ids=["logits", "Mixed_4f"],
+    ("endpoint", "weight", "seed"), [("logits", 1.0, 0), ("logits", 1.0, 1), ("logits", 1.0, 2), ("block2", 100.0, 0)]
 )
-def test_distillation_approaches_the_teacher_and_leaves_it_unchanged(packed, teacher, tmp_path, monkeypatch, objective):
+def test_distillation_approaches_the_teacher_and_leaves_it_unchanged(
+    packed, competent_teacher, tmp_path, monkeypatch, endpoint, weight, seed
+):
     teachers: list[torch.nn.Module] = []
     original = Trainer.run
 
@@ -283,14 +292,15 @@ def test_distillation_approaches_the_teacher_and_leaves_it_unchanged(packed, tea
     # The student also takes flow as input, so that a few steps suffice.
     changes = {
         "modality": "flow",
-        "model": teacher.model.model_dump(),
-        "objective": {"name": "distillation", **objective},
+        "model": competent_teacher.model.model_dump(),
+        "objective": {"name": "distillation", "endpoint": endpoint, "distill_weight": weight},
     }
-    spec = student(packed, teacher, recipe=recipe, **changes)
+    spec = student(packed, competent_teacher, seed=seed, recipe=recipe, **changes)
     train(spec, packed.root, tmp_path / "d3d", 0)
     assert teachers
     log = lines(tmp_path / "d3d")
-    total = objective["ce_weight"] * log[0]["action"] + objective["distill_weight"] * log[0]["distillation"]
+    assert sum(line["teacher_top1"] for line in log) / len(log) > 0.9
+    total = log[0]["action"] + weight * log[0]["distillation"]
     assert log[0]["total"] == pytest.approx(total, rel=1e-5)
     # Such a small teacher gives outliers on single videos, which would dominate a mean.
     early, late = (median(line["distillation"] for line in part) for part in (log[:15], log[-15:]))
