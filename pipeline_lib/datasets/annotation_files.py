@@ -340,6 +340,14 @@ def _with_subsets(listing: Listing, dataset: DatasetConfig) -> Listing:
     videos = listing.videos
     given_subsets = {video.subsets for video in videos}
     names = set(itertools.chain.from_iterable(given_subsets))
+    for first, second in itertools.combinations(range(dataset.num_splits), 2):
+        are_equal = all(subsets[first] == subsets[second] for subsets in given_subsets if subsets)
+        if are_equal and names & {"validation", TEST}:
+            raise UserError(
+                f"the splits {first + 1} and {second + 1} hold out the same videos. Remove the copy from the "
+                "annotations, and lower `num_splits`."
+            )
+
     if TEST in names and "validation" not in names:
         if any({"train", TEST} <= set(subsets) for subsets in given_subsets):
             # Test sets that another split trains on are the folds of a cross-validation.

@@ -62,6 +62,8 @@ def assign_folds(
             ``LEFT_OUT`` if that group spans several folds.
     """
     previous = previous or {}
+    if num_folds == 1:
+        videos = _with_rarest_label(videos)
     counts: dict[str, Counts] = defaultdict(Counter)
     fold_counts: list[Counts] = [Counter() for _ in range(max(num_folds, 2))]
     folds: dict[str, int] = {}
@@ -78,6 +80,15 @@ def assign_folds(
             fold_counts[fold][video.labels] += 1
     folds |= _holdout(counts, fold_counts, fraction) if num_folds == 1 else _balanced(counts, fold_counts)
     return {video.id: previous.get(video.id, folds[video.source]) for video in videos}
+
+
+def _with_rarest_label(videos: Sequence[ListedVideo]) -> list[ListedVideo]:
+    """Keep only the rarest label of each video, because most combinations of labels are too rare to be divided."""
+    counts = Counter(label for video in videos for label in video.labels)
+    return [
+        video._replace(labels=(min(sorted(video.labels), key=counts.__getitem__),)) if video.labels[1:] else video
+        for video in videos
+    ]
 
 
 def _holdout(counts: Mapping[str, Counts], fold_counts: Sequence[Counts], fraction: float) -> dict[str, int]:

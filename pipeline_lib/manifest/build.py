@@ -59,6 +59,7 @@ from pipeline_lib.manifest.findings import (
     footage_findings,
     labeled_files,
     manifest_findings,
+    uneven_split_findings,
 )
 from pipeline_lib.manifest.label_mismatches import check_labels, cross_check, filter_id_findings
 from pipeline_lib.manifest.steps import (
@@ -270,7 +271,10 @@ def build_manifest(spec: ManifestSpec, output: Path, num_workers: int) -> dict[s
 
         videos, origin, findings = group_and_split(listing, videos, listing.drawn, probes, dataset, output)
         if listing.drawn:
-            videos = _sample(videos, dataset.filter, rejection_reasons(videos, probes, dataset).keys())
+            unusable = rejection_reasons(videos, probes, dataset)
+            drawn = [video for video in videos if video.id in listing.drawn and video.id not in unusable]
+            findings += uneven_split_findings(drawn, dataset)
+            videos = _sample(videos, dataset.filter, unusable.keys())
 
         is_flip_safe = False
         if dataset.format_entry.is_custom:

@@ -8,6 +8,7 @@ from typing import Any, Literal, NamedTuple
 
 import numpy as np
 
+from pipeline_lib.config.data import DatasetConfig
 from pipeline_lib.datasets.annotation_files import composed
 from pipeline_lib.datasets.schema import ACCEPTED, TEST, UNLABELED, Finding, ListedVideo, subset_columns
 from pipeline_lib.manifest.summarize import SPLIT, rows_by_reason, with_setting
@@ -18,6 +19,7 @@ from pipeline_lib.video.signatures import MIRROR_VIEWS, decode_signatures
 # The closest pair of classes stays below 0.4 on JHMDB, and exceeds 0.8 on EgoGestAR.
 _MAX_SWAPPED = 0.6
 _MIN_VIDEOS = 3
+UNEVEN_SPLIT = "uneven_split"
 
 
 def mirrored_classes(signatures: np.ndarray, labels: Sequence[str]) -> list[tuple[str, str]]:
@@ -212,6 +214,38 @@ def _split_finding(columns: Columns, num_splits: int, origin: SplitOrigin) -> Fi
         # A new split never moves a test video, so it cannot remove a leak into the test set.
         advice += " If new videos have joined earlier groups, delete split.json beside the manifest to split anew."
     return Finding(SPLIT, "warning", message, len(leaked), origin.details, advice, first_few(groups, 10))
+
+
+def uneven_split_findings(videos: Sequence[ListedVideo], dataset: DatasetConfig) -> list[Finding]:
+    """Report an automatic split that holds out less than half, or more than twice, the requested number of videos.
+
+    Args:
+        videos: The usable videos that were split, with their final groups and subsets.
+        dataset: The requested split.
+    """
+    num_folds = dataset.num_splits
+    requested = len(videos) / num_folds if num_folds > 1 else round(len(videos) * dataset.validation_fraction, 6)
+    sizes = held_out_sizes(videos, num_folds)
+    # However small a dataset is, each class may give one video.
+    num_classes = len({label for video in videos for label in video.labels or [""]})
+    if all(requested / 2 <= size <= max(2 * requested, num_classes) for size in sizes):
+        return []
+
+    group_sizes = Counter(video.source for video in videos)
+    found = f"The split holds out {' + '.join(map(str, sizes))} of {len(videos)} videos instead of about "
+    found += f"{requested:.0f} per fold." if num_folds > 1 else f"{requested:.0f}."
+    reason = f"They form {counted(len(group_sizes), 'group')}, of which the largest has {max(group_sizes.values())}."
+    advice = "Use fewer folds" if num_folds > 1 else "Change the dataset's `validation_fraction`"
+    advice += ", add videos from more sources, or list your own split (docs/labels.md)."
+    if dataset.infers_groups and len(group_sizes) < len(videos):
+        advice += " If similar scenes or names have joined unrelated videos, set the dataset's `infer_groups: false`."
+    advice += " If you have removed videos, delete split.json beside the manifest."
+    return [Finding(UNEVEN_SPLIT, "warning", found, 0, reason, advice)]
+
+
+def held_out_sizes(videos: Sequence[ListedVideo], num_splits: int) -> list[int]:
+    """Count the validation videos of each split."""
+    return [sum(video.subsets[split] == "validation" for video in videos) for split in range(num_splits)]
 
 
 def footage_findings(videos: Mapping[str, Probe]) -> list[Finding]:

@@ -36,6 +36,7 @@ from pipeline_lib.datasets.split import split_videos
 from pipeline_lib.datasets.table_paths import TableIndex
 from pipeline_lib.manifest.findings import (
     SplitOrigin,
+    held_out_sizes,
 )
 from pipeline_lib.manifest.groups import Grouping, group_videos
 from pipeline_lib.manifest.summarize import (
@@ -387,10 +388,11 @@ def group_and_split(
         contents = {video.id: video.content_key(usable[video.id].content_digest) for video in labeled}
         videos = split_videos(videos, pool, given_groups, contents, dataset, output)
         num_folds = dataset.num_splits
-        how = f"{num_folds} folds" if num_folds > 1 else f"about {dataset.validation_fraction:.0%} held out"
         drawn = [video for video in videos if video.id in pool and video.id in usable]
         num_groups = len({video.source for video in drawn})
-        if labeled:
+        if drawn:
+            fraction = held_out_sizes(drawn, num_folds)[0] / len(drawn)
+            how = f"{num_folds} folds" if num_folds > 1 else f"{fraction:.0%} held out"
             summary.append(f"{counted(len(drawn), 'video')} in {counted(num_groups, 'group')}, {how}.")
         if labeled and num_groups < max(num_folds, 2) and (num_folds > 1 or dataset.validation_fraction):
             grouping.doubt = f"There are too few groups to fill every validation subset. {grouping.doubt}".strip()

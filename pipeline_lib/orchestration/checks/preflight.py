@@ -22,8 +22,9 @@ from pipeline_lib.config.experiments import IMPORTED, Experiment
 from pipeline_lib.config.motions import METHODS, PrecomputedParameters
 from pipeline_lib.config.proposals import BoxFile, HubDetector, TorchvisionDetector
 from pipeline_lib.config.stage_modules import training_modules
+from pipeline_lib.datasets.schema import Finding
 from pipeline_lib.download.summary import describe_failures
-from pipeline_lib.manifest.findings import NO_CLASS
+from pipeline_lib.manifest.findings import NO_CLASS, UNEVEN_SPLIT
 from pipeline_lib.manifest.summarize import one_line, read_findings
 from pipeline_lib.models.pretrained.sources import SOURCES
 from pipeline_lib.orchestration.checks.config_references import check_experiments
@@ -302,6 +303,10 @@ class Preflight:
         if summary is None:
             return
 
+        findings = {finding["check"]: finding for finding in summary.findings}
+        if UNEVEN_SPLIT in findings and job.protocol and self.config.protocols[job.protocol].subset == "validation":
+            yield f"{dataset_key}: {Finding(**findings[UNEVEN_SPLIT]).message}"
+
         for subsets in self._needed_subsets(job):
             usable = [split for split in replicate.trained.splits if _num_videos(summary, split, subsets)]
             if replicate.split not in usable:
@@ -314,12 +319,16 @@ class Preflight:
                 )
                 return
 
-        has_negatives = any(finding["check"] == NO_CLASS for finding in summary.findings)
-        if has_negatives and replicate.objective.task == "classification":
+        if NO_CLASS in findings and replicate.objective.task == "classification":
             yield (
                 f"{replicate.dataset} has videos that show none of the classes (the label `-`), which a softmax cannot "
                 f"predict. Set experiments.{replicate.experiment}.objective.multi_label to true, or give those videos "
                 "a class of their own."
+            )
+        elif len(summary.classes) == 1 and replicate.objective.task == "classification" and replicate.recipe.steps != 0:
+            yield (
+                f"{replicate.dataset} has only the class `{summary.classes[0]}`, so the cross-entropy would always "
+                "be 0. Add videos of another class."
             )
 
         if replicate.objective.needs_keyframes:

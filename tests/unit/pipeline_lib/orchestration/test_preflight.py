@@ -9,6 +9,7 @@ from contextlib import nullcontext
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 import timm
@@ -19,6 +20,7 @@ from safetensors.torch import save_file
 from flowdistill.__main__ import main
 from pipeline_lib.artifacts.checksums import write_checked_json
 from pipeline_lib.artifacts.plugin_files import frozen_path
+from pipeline_lib.config.registry import PLUGINS, SOURCES
 from pipeline_lib.config.training import merged
 from pipeline_lib.orchestration.checks import preflight
 from pipeline_lib.orchestration.distill_summary import describe_cost
@@ -122,6 +124,49 @@ def test_videos_that_show_no_class_require_a_multi_label_objective() -> None:
         check("baseline_demo", experiments={"baseline_demo": experiment}, datasets=datasets)
     experiment["objective"] = {"name": "classification", "multi_label": True}
     check("baseline_demo", experiments={"baseline_demo": experiment}, datasets=datasets)
+
+
+def test_a_softmax_over_one_class_is_refused() -> None:
+    datasets = listed("mine", train="a", validation="a")
+    with pytest.raises(UserError, match="another class"):
+        check("baseline_demo", experiments={"baseline_demo": {"dataset": "mine"}}, datasets=datasets)
+
+
+def test_an_automatic_split_that_is_far_from_the_request_is_refused() -> None:
+    datasets = listed("mine")
+    experiments = {"baseline_demo": {"dataset": "mine"}}
+    rows = [f"{index}.mp4,{'ab'[index % 2]},group{index // 24}" for index in range(50)]
+    Path("mine.csv").write_text("\n".join(["path,label,group", *rows]))
+    with pytest.raises(UserError, match=r"2 of 50.*validation_fraction"):
+        check("baseline_demo", experiments=experiments, datasets=datasets)
+
+    datasets["mine"]["validation_fraction"] = 0.5
+    check("baseline_demo", experiments=experiments, datasets=datasets)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("option", "layer", "problem"),
+    [
+        ("", "logits", r"\bz\b.*teacher_logits"),
+        ("teacher_logits=False", "logits", "teacher_logits"),
+        ("teacher_logits=False", "Mixed_4f", None),
+    ],
+)
+def test_a_plugin_objective_gets_no_logits_of_other_classes(option: str, layer: str, problem: str | None) -> None:
+    plugin = Path(f"lab_mimic_{layer}_{bool(option)}.py").absolute()
+    plugin.write_text(
+        "from flowdistill import register_objective\n"
+        f"@register_objective('mimic', teacher=True, {option})\n"
+        f"def mimic(batch, student, teacher, layer: str = '{layer}'):\n"
+        "    return (student(batch, layer)[layer].mean() - teacher(batch, layer)[layer].mean()) ** 2\n"
+    )
+    experiments = {"teacher_demo": {"dataset": "other"}}
+    experiments["mine"] = {"extends": "d3d_demo", "dataset": "mine", "objective": {"name": "mimic"}}
+    datasets = listed("other", train="ab") | listed("mine", train="az", validation="a")
+    outcome = pytest.raises(UserError, match=problem) if problem else nullcontext()
+    with patch.dict(PLUGINS["objective"]), patch.dict(SOURCES), outcome:
+        check("mine", plugins=[str(plugin)], experiments=experiments, datasets=datasets)
 
 
 def test_seeds_that_share_a_teacher_are_reported() -> None:
