@@ -16,9 +16,11 @@ from pipeline_lib.utils.platforms import interrupt_self, keep_freed_memory, prep
 
 
 def prepare_libraries() -> None:
-    """Configure OpenMP and the memory allocator. Call this before torch is imported."""
+    """Configure OpenMP, Triton and the memory allocator. Call this before torch is imported."""
     # Threads that spin while they wait slow down other jobs on the same cores.
     os.environ.setdefault("OMP_WAIT_POLICY", "PASSIVE")
+    # This is the default of Triton 3.9, which warns in every job unless it is set.
+    os.environ.setdefault("TRITON_DEFAULT_FP_FUSION", "1")
     keep_freed_memory()
 
 

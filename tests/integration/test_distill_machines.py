@@ -51,7 +51,7 @@ def test_the_notebook_installs_trains_reports_and_predicts(folder: Path, reposit
 # rightly refuse that, so this turns off its comparison with the CPU in every process.
 WITHOUT_SELF_TEST = """
 import sys
-if "extract_motion" in sys.orig_argv:
+if "extract-motion" in sys.orig_argv:
     from pipeline_lib.motion.base import MotionMethod
     MotionMethod.gpu_tolerance = 1000
 """
@@ -74,10 +74,10 @@ def test_the_gpu_preset_fits_on_a_small_gpu(major: int, gib: int, precision: str
     settings = ["--set", "distillations.mine.overrides.steps=2", "--set", "datasets.mine.num_shards=1"]
     command = [sys.executable, "-m", "flowdistill", "distill", "clips", "-o", "run", "--init-from", "random", *settings]
     done = subprocess.run(command, cwd=folder, env=variables, capture_output=True, text=True, check=False)
-    print(done.stdout, done.stderr)
-    assert done.returncode == 0 and "Simulated GPU" in done.stdout + done.stderr
+    text = done.stdout + done.stderr
+    assert done.returncode == 0 and "Simulated GPU" in text and "UserWarning" not in text, text
 
     output = folder / "run/output"
     assert (output / "report/distill_mine.html").is_file()
-    (log,) = (path.read_text() for path in output.glob("logs/**/*.log") if "experiments/distill_mine_d3d" in str(path))
+    (log,) = (path.read_text() for path in output.glob("logs/train/distill_mine_d3d*/*/*.log"))
     assert f"training in {precision}" in log and "global batch 32 = 16 clips" in log
