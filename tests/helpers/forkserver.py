@@ -115,6 +115,25 @@ def python() -> str:
     return str(Path(warm_process()).with_name("python"))
 
 
+@contextlib.contextmanager
+def separate_python(folder: Path, environment: dict[str, str]):
+    """Yield a replacement for ``python`` whose server starts with these variables, such as a simulated GPU's."""
+    import subprocess
+    import time
+
+    path = folder / "socket"
+    program = folder / "python"
+    program.write_text(SCRIPT.format(python=sys.executable, file=__file__, socket=path))
+    program.chmod(0o755)
+    with subprocess.Popen([sys.executable, __file__, "serve", path, str(os.getpid())], env=environment) as process:
+        try:
+            while not path.exists() and process.poll() is None:
+                time.sleep(0.1)
+            yield program
+        finally:
+            process.kill()
+
+
 def serve(path: str, owner: int) -> None:
     """Fork a program for each request on a socket, until the process with the ID ``owner`` ends."""
     import importlib

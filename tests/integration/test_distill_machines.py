@@ -3,9 +3,9 @@
 import os
 import shutil
 import subprocess
-import sys
 from pathlib import Path
 
+import forkserver
 import nbformat
 import pytest
 from simulated_gpu import environment
@@ -42,19 +42,28 @@ def test_the_notebook_installs_trains_reports_and_predicts(folder: Path, reposit
     nbclient.execute(notebook, cwd=str(folder))
 
     report, prediction = cells[-2:]
-    assert "D3D student" in report.outputs[0].data["text/html"]
+    assert "two_phase" in report.outputs[0].data["text/html"]
     assert {"one", "two"} <= set("".join(output.text for output in prediction.outputs).split())
     shutil.rmtree(folder / ".venv")
 
 
 # Without values, the simulated GPU allocates real sizes in no time, but all its results are zero. The flow stage would
-# rightly refuse that, so this turns off its comparison with the CPU in every process.
+# rightly refuse that, so this turns off its comparison with the CPU in the server from which all jobs are forked.
 WITHOUT_SELF_TEST = """
-import sys
-if "extract-motion" in sys.orig_argv:
-    from pipeline_lib.motion.base import MotionMethod
-    MotionMethod.gpu_tolerance = 1000
+from pipeline_lib.motion.base import MotionMethod
+MotionMethod.gpu_tolerance = 1000
 """
+
+
+@pytest.fixture(scope="module")
+def python(tmp_path_factory: pytest.TempPathFactory):
+    """Yield a Python with preloaded imports and a simulated GPU without values."""
+    folder = tmp_path_factory.mktemp("warm")
+    (folder / "sitecustomize.py").write_text(WITHOUT_SELF_TEST)
+    variables = os.environ | environment(values=False)
+    variables["PYTHONPATH"] += f":{folder}"
+    with forkserver.separate_python(folder, variables) as program:
+        yield program
 
 
 @pytest.mark.parametrize(
@@ -62,17 +71,15 @@ if "extract-motion" in sys.orig_argv:
     [(7, 15, "float16"), (7, 8, "float16"), (8, 12, "bfloat16")],
     ids=["T4", "RTX2070", "RTX3060"],
 )
-def test_the_gpu_preset_fits_on_a_small_gpu(major: int, gib: int, precision: str, folder: Path) -> None:
-    (folder / "site").mkdir()
-    (folder / "site/sitecustomize.py").write_text(WITHOUT_SELF_TEST)
+def test_the_gpu_preset_fits_on_a_small_gpu(major: int, gib: int, precision: str, folder: Path, python: Path) -> None:
     variables = os.environ | environment(values=False)
-    variables["PYTHONPATH"] += f":{folder / 'site'}"
     # Leave 1 GiB for the CUDA context and the desktop.
     variables |= {"SIMULATED_GPU_MAJOR": str(major), "SIMULATED_GPU_MIB": str(1024 * (gib - 1))}
 
     # `trial=true` would also shrink the batches.
     settings = ["--set", "distillations.mine.overrides.steps=2", "--set", "datasets.mine.num_shards=1"]
-    command = [sys.executable, "-m", "flowdistill", "distill", "clips", "-o", "run", "--init-from", "random", *settings]
+    settings += ["--set", "distillations.mine.motion_overrides.steps=3"]
+    command = [python, "-m", "flowdistill", "distill", "clips", "-o", "run", "--init-from", "random", *settings]
     done = subprocess.run(command, cwd=folder, env=variables, capture_output=True, text=True, check=False)
     text = done.stdout + done.stderr
     assert done.returncode == 0 and "Simulated GPU" in text and "UserWarning" not in text, text

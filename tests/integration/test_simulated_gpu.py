@@ -6,7 +6,6 @@ import shutil
 import signal
 import subprocess
 import sys
-import time
 from functools import partial
 from pathlib import Path
 
@@ -580,10 +579,7 @@ def test_flow_spreads_one_video_over_the_gpus_that_are_not_full(tmp_path, monkey
 @pytest.fixture
 def flowdistill(tmp_path, tmp_path_factory):
     """Return a function that runs a command on two simulated GPUs, in a process with preloaded imports."""
-    variables, socket = os.environ | environment(2), tmp_path_factory.mktemp("warm") / "socket"
-    python = socket.with_name("python")
-    python.write_text(forkserver.SCRIPT.format(python=sys.executable, file=forkserver.__file__, socket=socket))
-    python.chmod(0o755)
+    variables = os.environ | environment(2)
 
     def run(*words: str) -> str:
         command = [python, "-m", "flowdistill", *words]
@@ -591,12 +587,8 @@ def flowdistill(tmp_path, tmp_path_factory):
         assert done.returncode == 0, done.stdout[-3000:] + done.stderr[-3000:]
         return done.stdout
 
-    command = [sys.executable, forkserver.__file__, "serve", socket, str(os.getpid())]
-    with subprocess.Popen(command, env=variables) as process:
-        while not socket.exists() and process.poll() is None:
-            time.sleep(0.1)
+    with forkserver.separate_python(tmp_path_factory.mktemp("warm"), variables) as python:
         yield run
-        process.kill()
 
 
 @pytest.mark.slow
