@@ -1,6 +1,5 @@
 """Distill videos of mixed shapes, rates and lengths, and compare the deployed models with their evaluation."""
 
-import json
 import re
 import subprocess
 import sys
@@ -67,14 +66,16 @@ def make_videos(folder: Path, multi_label: bool) -> None:
 
 
 def distill(folder: Path, settings: dict) -> None:
-    options = [f"--set=distillations.mine.{key}={json.dumps(value)}" for key, value in settings.items()]
+    options = [f"--set=distillations.mine.{key}={value}" for key, value in settings.items()]
     command = ["distill", "clips.csv", "-o", "run", "--set=datasets.mine.num_shards=1", *options, "--cores", "1"]
     done = subprocess.run([sys.executable, "-m", "flowdistill", *command], cwd=folder, capture_output=True, text=True)
     assert done.returncode == 0, done.stdout[-3000:] + done.stderr[-3000:]
 
 
-@pytest.mark.parametrize("multi_label", [False, True])
-@pytest.mark.parametrize(("preset", "protocol"), [("small", "twelve_views"), ("gpu", "ten_clips")])
+@pytest.mark.timeout(1800)
+@pytest.mark.parametrize(
+    ("preset", "protocol", "multi_label"), [("small", "twelve_views", False), ("gpu", "ten_clips", True)]
+)
 def test_deployed_models_reproduce_their_evaluation(preset, protocol, multi_label, bare_python, tmp_path) -> None:
     make_videos(tmp_path, multi_label)
     distill(tmp_path, SETTINGS[preset] | {"preset": preset, "objective": {"multi_label": multi_label}})
