@@ -16,6 +16,7 @@ import timm
 import yaml
 from fake_gpus import pretend_gpus
 from safetensors.torch import save_file
+from tiny_backbones import tiny_backbone
 
 from flowdistill.__main__ import main
 from pipeline_lib.artifacts.checksums import write_checked_json
@@ -23,7 +24,7 @@ from pipeline_lib.artifacts.plugin_files import frozen_path
 from pipeline_lib.config.registry import PLUGINS, SOURCES
 from pipeline_lib.config.training import merged
 from pipeline_lib.orchestration.checks import preflight
-from pipeline_lib.orchestration.distill_summary import describe_cost
+from pipeline_lib.orchestration.distill_summary import describe_cost, describe_distillation
 from pipeline_lib.orchestration.estimate import remaining_cost
 from pipeline_lib.orchestration.plan import load_plan
 from pipeline_lib.orchestration.reruns import Reruns
@@ -103,6 +104,20 @@ def test_the_estimate_is_for_the_gpu_and_the_disk_of_this_machine(monkeypatch: p
     assert "warning" not in describe_cost(reruns)
     monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=0.9e9 * cost.gigabytes))
     assert "warning" in describe_cost(reruns)
+
+
+@pytest.mark.slow
+def test_the_summary_names_the_teacher_of_a_hub_model(tmp_path: Path) -> None:
+    model = {"name": "hub", "options": {"backbone": tiny_backbone("vit", tmp_path / "backbone")}}
+    overrides = {"sampling": {"crop": 32, "short_side": [36, 36]}}
+    distillations = {"mine": {"model": model, "overrides": overrides}}
+    changes = {"datasets": listed("mine", train="ab", validation="ab"), "distillations": distillations}
+    reruns = Reruns(load_plan(None, changes=changes, requested=["distill_mine"]), LOCAL)
+    reruns.request([reruns.layout.report("distill_mine")])
+    assert main(reruns.arguments("manifests/mine/summary.json", "run-test", 1)) == 0
+
+    summary = describe_distillation(reruns, "mine")
+    assert re.search(r"teacher.*r2plus1d_18", summary) and re.search(r"Time: +about", summary)
 
 
 def test_missing_subsets_and_classes_are_found_after_the_manifest() -> None:
