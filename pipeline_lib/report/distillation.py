@@ -10,7 +10,7 @@ from pipeline_lib.artifacts.checksums import read_checked_json
 from pipeline_lib.config.distillations import DEFAULT_MODEL, SWEPT_KEY
 from pipeline_lib.config.experiments import member_name
 from pipeline_lib.manifest.summarize import SPLIT_CHECKS, one_line
-from pipeline_lib.metrics.intervals import MIN_REPLICATES
+from pipeline_lib.metrics.intervals import MIN_REPLICATES, Difference
 from pipeline_lib.report.collect import Comparison, Report, primary_column
 from pipeline_lib.report.results import Result, load_presentation
 from pipeline_lib.report.training_inputs import stem_failure, training_inputs
@@ -19,6 +19,8 @@ from pipeline_lib.utils.suggestions import suggested_folder
 from pipeline_lib.utils.text import text_table
 
 SCREEN_WIDTH = 100
+_FEW_GROUPS = 5
+"""With fewer groups, an interval is very wide, or says nothing about other groups."""
 _MIN_NOTABLE_WEIGHT = 0.2
 """Below this weight, a member hardly changes the student's predictions."""
 
@@ -94,6 +96,11 @@ class DistillationSummary:
                 rows[name] = ModelRow(name, result, self._comparison(result, "baseline"), self._milliseconds(result))
         return rows
 
+    @property
+    def _student_gain(self) -> Difference | None:
+        comparison = self.rows[DEFAULT_MODEL].gain
+        return comparison.difference if comparison else None
+
     def _comparison(self, result: Result, other: str) -> Comparison | None:
         for comparison in self.report.comparisons:
             if comparison.first is result and comparison.second.name == self.report.spec.models.get(other):
@@ -131,7 +138,9 @@ class DistillationSummary:
     @property
     def legend(self) -> str:
         """What the gain and the time were measured on."""
-        text = f"The gain is over the baseline, on {counted(self.student.num_videos, 'held-out video')}."
+        # Official splits can share videos, which a comparison counts once.
+        num_videos = (self._student_gain or self.student).num_videos
+        text = f"The gain is over the baseline, on {counted(num_videos, 'held-out video')}."
         baseline = self.timings["networks"].get(self.report.spec.models["baseline"])
         if baseline is None:
             return text
@@ -209,6 +218,13 @@ class DistillationSummary:
         if doubts:
             text = textwrap.shorten(one_line(doubts[0].found), 230, placeholder=" …")
             yield f"{text} See the data checks in the report."
+
+        difference = self._student_gain
+        if difference and difference.num_groups < min(_FEW_GROUPS, difference.num_videos):
+            option = "--folds 3" if suggested_folder() else "`num_splits: 3`"
+            can_fold = difference.num_splits == 1 and self.student.replicates[0].metrics["subset"] != "test"
+            remedy = f" Use {option} to evaluate on all groups." if can_fold else ""
+            yield f"The held-out videos come from only {counted(difference.num_groups, 'group')}.{remedy}"
 
         num_unusable = self.student.counts.get("listed", 0) - self.student.num_videos
         if num_unusable > 0:
