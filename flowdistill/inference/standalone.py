@@ -122,7 +122,11 @@ class Classifier:
 
 
 def find_videos(path: Path, suffixes: Sequence[str]) -> list[Path]:
-    """List the videos below a folder, except for hidden ones. Return the path itself if it contains none."""
+    """List the videos in a .txt file, or the visible ones below a folder. Return the path itself if it has none."""
+    if path.suffix == ".txt" and path.is_file():
+        lines = path.read_text(encoding="utf-8-sig").splitlines()
+        return [Path(line.strip()) for line in lines if line.strip()] or [path]
+
     videos = []
     for file in sorted(path.rglob("*")) if path.is_dir() else ():
         is_hidden = any(part.startswith(".") for part in file.relative_to(path).parts)
@@ -134,7 +138,9 @@ def find_videos(path: Path, suffixes: Sequence[str]) -> list[Path]:
 def main() -> int:
     """Classify the videos on the command line, and return 1 if any of them cannot be read."""
     parser = argparse.ArgumentParser(description="Classify videos, and print their labels as CSV.")
-    parser.add_argument("videos", nargs="+", type=Path, help="video files or folders")
+    parser.add_argument(
+        "videos", nargs="+", type=Path, help="video files, folders, or .txt files with one path per line"
+    )
     parser.add_argument("--top", type=int, help="classes per video (default: 5, or all that a multi-label model finds)")
     arguments = parser.parse_args()
     if arguments.top is not None and arguments.top < 1:

@@ -75,7 +75,7 @@ def test_a_table_gives_a_student_that_is_deployed_moved_and_updated(folder: Path
     assert "stale" not in flowdistill(folder, *predict, "-o", "predictions.csv") + flowdistill(folder, *results)
     flowdistill(folder, *export)
     videos = (folder / "run/held_out.txt").read_text().splitlines()
-    exported = subprocess.check_output([sys.executable, folder / "run/export/predict.py", *videos], text=True)
+    exported = subprocess.check_output([sys.executable, "run/export/predict.py", predict[2]], cwd=folder, text=True)
     scores = ScoreFile(folder / "run/output/evaluations/distill_mine_student/1-0/twelve_views_test/scores.h5")
     expected = [softmax(clips.logits, axis=1).mean(axis=0) for clips in scores.clips(scores.ids)]
     for source, tolerance in ((folder / "predictions.csv", 0.001), (io.StringIO(exported), 0.01)):
