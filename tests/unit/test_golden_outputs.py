@@ -16,12 +16,15 @@ from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import av
+import cv2
 import h5py
 import numpy as np
 import pytest
 import simplejpeg
+import small_tree
 import synthetic_recordings
 import torch
 from markers import slow_except
@@ -56,11 +59,13 @@ from pipeline_lib.config.job_specs import (
     ProposalsSpec,
     ReportedExperiment,
     ReportSpec,
+    TimingSpec,
     TrainingSpec,
 )
 from pipeline_lib.config.motions import TVL1Parameters
 from pipeline_lib.config.proposals import JitteredBoxes
 from pipeline_lib.config.training import Colors
+from pipeline_lib.evaluation import timing
 from pipeline_lib.evaluation.ensemble import evaluate_ensemble
 from pipeline_lib.evaluation.evaluate import evaluate
 from pipeline_lib.evaluation.features import retrieve, store_features
@@ -75,6 +80,7 @@ from pipeline_lib.synthetic.stage import generate
 from pipeline_lib.synthetic.videos import render, sample_scene
 from pipeline_lib.tasks.detection.proposals import propose
 from pipeline_lib.training.train import train
+from pipeline_lib.video.content import read_shard_list, write_shard_list
 from pipeline_lib.video.extract_frames import extract_frames
 from pipeline_lib.video.ffmpeg import ffmpeg_executable
 from pipeline_lib.video.shards import Shard, ShardPart
@@ -493,6 +499,35 @@ def test_extract_frames(case, fps, videos, tmp_path):
     spec = FramesSpec(dataset="golden", frame_format="small", frames=frames, on_decode_error="reject")
     extract_frames(spec, layout.shard_list("golden", "000"), tmp_path / "frames.h5", 1, 0.0)
     check_golden("extract_frames", case, describe_shard(tmp_path / "frames.h5", "RGB"), bytes=0.01, pixels=0.02)
+
+
+# time_inference
+
+
+def test_time_inference(videos, tmp_path, monkeypatch):
+    """Record the work that is timed, with a clock that counts the computed flow fields instead of seconds."""
+    layout = small_tree.make_tree(tmp_path / "output", num_videos=4, motion=True)
+    video = str(videos / "wide.mp4")
+    for path in layout.shard_list("tiny", "000").parent.glob("*.json"):
+        write_shard_list(path, "tiny", path.stem, [{"id": row["id"], "path": video} for row in read_shard_list(path)])
+
+    evaluations = []
+    for modality in ("rgb", "flow"):
+        training = small_tree.with_tiny_model(small_tree.training_spec(modality, modality))
+        training = training.model_copy(update={"motion_kind": Motion(method="farneback")})
+        small_tree.make_run(layout, training)
+        evaluations.append(EvaluationSpec(training=training, **TWO_CLIPS))
+        evaluate(evaluations[-1], layout.root, layout.evaluation(*evaluations[-1].path_parts), 0)
+
+    farneback = Mock(wraps=cv2.calcOpticalFlowFarneback)
+    monkeypatch.setattr(cv2, "calcOpticalFlowFarneback", farneback)
+    monkeypatch.setattr(timing, "_cpu_seconds", lambda: farneback.call_count)
+    frames = FramesSpec(dataset="tiny", frame_format="small", frames=FrameFormat(short_side=32), on_decode_error="keep")
+    spec = TimingSpec(evaluations=evaluations, frames={"small": frames})
+    networks = timing.time_inference(spec, layout.root)["networks"]
+
+    assert networks["flow"]["seconds"] > networks["rgb"]["seconds"] == 0
+    check_golden("time_inference", "flow_fields", {name: network["seconds"] for name, network in networks.items()})
 
 
 # extract_motion, motion_strength
