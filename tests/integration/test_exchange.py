@@ -185,3 +185,14 @@ def test_tables_of_clips_complete_each_other_and_must_agree() -> None:
         scan_dataset(Path("ann.csv"), more_labels=more_labels)
     with pytest.raises(UserError, match="subset"):
         scan_dataset(Path("ann.csv").rename("test.csv"), more_labels=more_labels)
+
+
+@pytest.mark.parametrize("seed", [0, 7], ids=["another video of the study", "new content"])
+def test_the_labels_of_an_added_file_stay_readable_while_its_video_awaits_a_decision(seed: int) -> None:
+    write_labels(Path("ann.boris"), {"videos/a.mp4": WALK})
+    write_labels(Path("ben.boris"), {"videos/b.mp4": LATER})
+    refit("ann.boris", more_labels=["ben.boris"])
+    before = Session(Path("run")).merged_labels()
+
+    write_recording("videos/b.mp4", seed)
+    assert Session(Path("run")).merged_labels() == before

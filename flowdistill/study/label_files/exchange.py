@@ -38,14 +38,14 @@ def with_local_paths(
         beside = {
             path: absolute_path(path, Path(source).parent) for path in {row.path for row in rows if not row.export}
         }
-    contents = checksums(beside.values())
+    as_labeled = {path: video.content for path, video in whereabouts.absent.items()}
+    contents = checksums(beside.values()) | as_labeled
     wanted = {path: contents[file] for path, file in beside.items() if file in contents}
     wanted |= {row.path: row.export.checksum for row in rows if row.export and row.export.checksum}
     if not wanted:
         return list(rows)
 
-    contents |= checksums({*index.files(), *in_use, *whereabouts.moved.values()})
-    contents |= {path: video.content for path, video in whereabouts.absent.items()}
+    contents |= checksums({*index.files(), *in_use, *whereabouts.moved.values()}) | as_labeled
     files_by_content = defaultdict(list)
     for file, content in sorted(contents.items()):
         files_by_content[content].append(file)
