@@ -153,7 +153,8 @@ def test_labels_are_exported_from_a_run_without_videos_or_cache() -> None:
     assert recordings()[0].annotated == [(0, 20)]
 
 
-def test_regions_of_the_same_name_must_have_the_same_box() -> None:
+@pytest.mark.parametrize("scale", [1, 2])
+def test_regions_of_the_same_name_must_have_the_same_box(scale: int) -> None:
     refit("videos", regions=["one=0,0,24,32", "two=24,0,24,32"])
     ben = second_laptop()
     ben.set_regions(next(iter(ben.labels.videos.values())), {"two": (0, 0, 24, 32), "one": (24, 0, 24, 32)}, True)
@@ -162,6 +163,10 @@ def test_regions_of_the_same_name_must_have_the_same_box() -> None:
     ann = Session(Path("run"), "Ann")
     code(ann, "a.mp4 (one)", LATER)
     Path("ann.csv").write_bytes(ann.merged_labels())
+    if scale == 2:
+        for seed, name in enumerate("abc"):
+            write_recording(f"videos/{name}.mp4", seed, width=96)
+        refit(accept=["all"], regions=["one=0,0,48,64", "two=48,0,48,64"])
 
     with pytest.raises(UserError, match=r"ben\.csv.*regions\.csv"):
         refit(more_labels=["ben.csv"])
@@ -170,7 +175,7 @@ def test_regions_of_the_same_name_must_have_the_same_box() -> None:
 
     pd.read_csv("ben.csv").assign(region="two").to_csv("ben.csv", index=False)
     refit(more_labels=["ann.csv", "ben.csv"])
-    assert {one.region.left: one.coder for one in recordings() if one.events} == {0: "Ann", 24: "Ben"}
+    assert {one.region.left: one.coder for one in recordings() if one.events} == {0: "Ann", 24 * scale: "Ben"}
 
 
 def test_tables_of_clips_complete_each_other_and_must_agree() -> None:

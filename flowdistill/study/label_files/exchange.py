@@ -85,6 +85,14 @@ def _describe_box(region: Region | None) -> str:
     return f"{region.name}={','.join(map(str, region.box))}" if region else "the whole frame"
 
 
+def _scaled(region: Region, old_size: tuple[int, int], new_size: tuple[int, int]) -> Region:
+    x_scale, y_scale = new_size[0] / old_size[0], new_size[1] / old_size[1]
+    left, top, width, height = region.box
+    return Region(
+        region.name, round(left * x_scale), round(top * y_scale), round(width * x_scale), round(height * y_scale)
+    )
+
+
 def check_boxes(
     rows: Iterable[Row], regions: Sequence[Region | None], regions_file: str, size: tuple[int, int] | None
 ) -> None:
@@ -94,12 +102,13 @@ def check_boxes(
         rows: The rows of the video in all label files.
         regions: The run's regions for that video, where None is the whole frame.
         regions_file: Where they are defined, for the message.
-        size: The video's width and height. Boxes that were drawn on a copy of another size cannot be compared.
+        size: The video's width and height, which may differ from those of the copy that was coded.
     """
-    first_rows: dict[str, tuple[str, Region | None]] = {}
+    first_rows: dict[tuple[str, tuple[int, int] | None], tuple[str, Region | None]] = {}
     for row in rows:
-        if row.export and row.span and row.export.size in (None, size):
-            origin, region = first_rows.setdefault(row.region, (row.origin, row.export.region))
+        if row.export and row.span:
+            key = (row.region, row.export.size or size)
+            origin, region = first_rows.setdefault(key, (row.origin, row.export.region))
             if region != row.export.region:
                 raise UserError(
                     f"{origin} was coded in {_describe_box(region)}, but {row.origin} in "
@@ -107,10 +116,19 @@ def check_boxes(
                     "Otherwise, correct the `region` in one of the files."
                 )
 
-    for name, (origin, region) in first_rows.items():
+    for (name, coded_size), (origin, region) in first_rows.items():
         namesakes = [other for other in regions if (other.name if other else "") == name]
+        if region and namesakes and size and coded_size and coded_size != size:
+            # The video may have been cropped or padded too, so only a box that lands on another region is suspect.
+            pairs = pair_regions([_scaled(region, coded_size, size)], regions)
+            if pairs and regions[pairs[0]] not in namesakes:
+                raise UserError(
+                    f"{origin} was coded in {_describe_box(region)} on a copy of another size, which corresponds to "
+                    f"{_describe_box(regions[pairs[0]])} in {regions_file}. Correct the column `region`. If it is "
+                    "right, enter the run's `box` in those rows, and clear their `coded_video`."
+                )
         # As on the page, a box can be adjusted without losing its labels.
-        if not pair_regions([region], namesakes):
+        elif not pair_regions([region], namesakes):
             raise UserError(
                 f"{origin} was coded in {_describe_box(region)}, but {regions_file} has "
                 f"{' and '.join(map(_describe_box, regions))} for that video. Give the run the same regions with "
