@@ -5,6 +5,9 @@ from pathlib import Path
 from flowdistill.labels.listing import listed_recordings
 from flowdistill.runs.options import FitOptions, KnownVideo, LastFit, absolute_path, path_resolver
 from flowdistill.runs.spec import FitSpec
+from pipeline_lib.artifacts.layout import MANIFEST
+from pipeline_lib.artifacts.tables import read_table
+from pipeline_lib.datasets.schema import UNLABELED
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.storage import as_path
 from pipeline_lib.video.content import read_shard_list
@@ -16,11 +19,18 @@ def known_videos(spec: FitSpec) -> dict[str, KnownVideo]:
     """Describe the files of a fit by their absolute paths."""
     videos: dict[str, KnownVideo] = {}
     if not spec.window:
-        for entry in read_shard_list(spec.video_list):
+        # Putting a clip into a class folder labels it anew, whereas a row of a table may still mean the earlier file.
+        rows = read_table(spec.manifest / MANIFEST, ["id", "subset_1"]).to_pylist() if spec.dataset.label_files else []
+        labeled_ids = {row["id"] for row in rows if row["subset_1"] != UNLABELED}
+        entries = read_shard_list(spec.video_list)
+        labeled_paths = {entry["path"] for entry in entries if entry["id"] in labeled_ids}
+        for entry in entries:
             clip = entry["coded_video"]
             size = (entry["width"], entry["height"])
-            video = KnownVideo(content=clip["content"], seconds=clip["seconds"], size=size, fps=entry["fps"])
-            videos[absolute_path(entry["path"])] = video
+            is_coded = entry["path"] in labeled_paths
+            videos[absolute_path(entry["path"])] = KnownVideo(
+                content=clip["content"], seconds=clip["seconds"], size=size, fps=entry["fps"], is_coded=is_coded
+            )
         return videos
 
     for recording in listed_recordings(spec.manifest).values():

@@ -128,7 +128,7 @@ class KnownVideo(Section):
     fps: float | None = None
     regions: tuple[Region, ...] = ()
     is_coded: bool = False
-    """Whether it is a recording with labels."""
+    """Whether it is a recording with labels, or a labeled clip in a run with label files."""
 
 
 class LastFit(Section):

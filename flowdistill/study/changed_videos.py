@@ -260,7 +260,6 @@ class VideoHistory:
         changes = []
         for path, old in [*self._known.items(), *self._reused_paths(), *stranded]:
             is_intact = videos[path].content == old.content if path in videos else old.content in paths
-            # The label of a whole clip in the user's own files has no times that could go wrong.
             if is_intact or not (self._last.window or old.content in labeled):
                 continue
 
@@ -273,7 +272,7 @@ class VideoHistory:
                 needs_decision = is_missing or bool(new_path)
             elif old.content in exported:
                 needs_decision = True
-            elif is_missing and Path(path).stem in tables:
+            elif is_missing and self._last.window and Path(path).stem in tables:
                 new_path = new_path or _propose(path, self._nearby_files().keys() - self._known.keys())
                 needs_decision = True
             elif new_path:

@@ -205,3 +205,18 @@ def test_a_table_that_is_named_after_a_converted_video_is_not_dropped() -> None:
         refit()
     refit(accept=["all"])
     assert coded_bouts("run")["a_small"] == BOUTS["a"]
+
+
+@pytest.mark.parametrize("name", ["a.mp4", pytest.param("a.mov", marks=pytest.mark.slow)])
+def test_a_clip_that_a_table_labels_is_protected_too(name: str) -> None:
+    write_recording("videos/c.mp4", 2)
+    Path("clips.csv").write_text("path,label\nvideos/a.mp4,x\nvideos/b.mp4,y\nvideos/c.mp4,\n")
+    refit("clips.csv")
+    Path("videos/a.mp4").unlink()
+    write_recording(f"videos/{name}", 7, width=96)
+    write_recording("videos/c.mp4", 8)
+
+    with pytest.raises(UserError, match=r"(?s)a\.mp4.*48x32.*96x64"):
+        refit()
+    refit(accept=["a.mp4"])
+    assert len(refit().footage) == 3
