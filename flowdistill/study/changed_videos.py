@@ -309,7 +309,7 @@ class VideoHistory:
             file = ""
             if not any(names_video(name, path) for path in paths):
                 name, _, file = name.partition("=")
-            path = _named(name, paths, "one of the videos that are missing or have changed")
+            path = _named(name, paths, "awaiting a decision. If an earlier command has made one, leave the option out")
             if file and not as_path(file).is_file():
                 file = _named(file, self._nearby_files(), "a video in the folders of this run")
             for change in changes:
@@ -358,15 +358,27 @@ class VideoHistory:
                     self._moved.pop(change.path, None)
             for change in accepted:
                 self._accept(change, records[change.path, change.old.content], decisions.has_regions)
-                messages.append(
-                    f"The labels of the earlier {_shown(change.path)} now apply to {_shown(change.new_path)}."
-                )
+                messages.append(self._describe_accepted(change, records[change.path, change.old.content]))
             step.notes += [{"action": "replace", "change": message} for message in messages]
 
         files = {stored_path(path, self._run): video for path, video in self._known.items()}
         moved = {stored_path(old, self._run): stored_path(new, self._run) for old, new in self._moved.items()}
         self._last.model_copy(update={"files": files, "moved": moved}).write(self._run)
         return messages or ["There was no replacement to accept, and there were no labels from `review` to archive."]
+
+    def _describe_accepted(self, change: Change, records: Sequence[VideoRecord]) -> str:
+        """Say which labels a replacement has taken over."""
+        old_name, new_name = _shown(change.path), _shown(change.new_path)
+        if change.original and not records:
+            return (
+                f"Your own label files and sheet now mean the new {new_name} where they name {old_name}. Labels from "
+                f"`review` stay with the original, {_shown(change.original)}."
+            )
+        message = f"The labels of the earlier {old_name} now apply to {new_name}."
+        lost_seconds = round((change.old.seconds or 0) - (self._known[change.new_path].seconds or 0), 1)
+        if records and self._last.window and lost_seconds > 0:
+            message += f" It is {lost_seconds:g} s shorter, and any labels beyond its end are only in codings/history."
+        return message
 
     def _records(self, change: Change) -> list[VideoRecord]:
         """Return the records that have lost their video. Identical files are told apart by their names."""
