@@ -17,7 +17,15 @@ from flowdistill.labels.paths import VideoIndex, checksums, pair_paths, shared_t
 from flowdistill.labels.timed_tables import EXPORT_COLUMN, video_beside
 from flowdistill.runs.dataset import Whereabouts
 from flowdistill.runs.layout import RunLayout
-from flowdistill.runs.options import FitOptions, KnownVideo, LastFit, absolute_path, path_resolver, stored_path
+from flowdistill.runs.options import (
+    FitOptions,
+    KnownVideo,
+    LastFit,
+    absolute_path,
+    path_resolver,
+    read_options,
+    stored_path,
+)
 from flowdistill.study.codings.export import describe_video
 from flowdistill.study.codings.file_format import CodedVideo, CodingRecord, VideoRecord
 from flowdistill.study.codings.store import CodingStore
@@ -125,6 +133,21 @@ def _with_new_box(record: CodingRecord, old: KnownVideo, regions: Sequence[Regio
         if region.name == name:
             return record.model_copy(update={"region": name, "box": region.box})
     raise UserError(f"--region: give the new box of the region {name}, which was coded in {record.video.name}.")
+
+
+def _check_decisions(accepted: Sequence[Change], archived: Sequence[Change]) -> None:
+    """Raise ``UserError`` unless each accepted video has a replacement of its own, and is not archived too."""
+    replaced: dict[str, str] = {}
+    for change in accepted:
+        if any(change.path == other.path for other in archived):
+            raise UserError(f"{_shown(change.path)} was passed to both --accept-replacement and --archive-labels.")
+        if not change.new_path:
+            raise UserError(f"Name the new file, as in `--accept-replacement {_shown(change.path)}=FILE`.")
+        if replaced.setdefault(change.new_path, change.path) != change.path:
+            raise UserError(
+                f"{_shown(change.new_path)} cannot replace both {_shown(replaced[change.new_path])} and "
+                f"{_shown(change.path)}. Choose the file for each with `--accept-replacement NAME=FILE`."
+            )
 
 
 class VideoHistory:
@@ -329,17 +352,10 @@ class VideoHistory:
         if "all" in decisions.archive:
             archived += others
 
-        replaced: dict[str, str] = {}
-        for change in accepted:
-            if any(change.path == other.path for other in archived):
-                raise UserError(f"{_shown(change.path)} was passed to both --accept-replacement and --archive-labels.")
-            if not change.new_path:
-                raise UserError(f"Name the new file, as in `--accept-replacement {_shown(change.path)}=FILE`.")
-            if replaced.setdefault(change.new_path, change.path) != change.path:
-                raise UserError(
-                    f"{_shown(change.new_path)} cannot replace both {_shown(replaced[change.new_path])} and "
-                    f"{_shown(change.path)}. Choose the file for each with `--accept-replacement NAME=FILE`."
-                )
+        _check_decisions(accepted, archived)
+        if accepted and decisions.has_regions:
+            changed = {path for change in [*changes, *accepted] for path in (change.path, change.new_path)}
+            self._check_regions_are_kept(self._known.keys() - changed)
 
         records = {(change.path, change.old.content): self._records(change) for change in [*archived, *accepted]}
         self._moved |= self.moves()
@@ -393,10 +409,21 @@ class VideoHistory:
         numbers = [list(names)[index] for index, twin in pairs.items() if twins[twin] == change.path]
         return [record for record in records if record.key.twin in numbers]
 
-    def _regions(self, file: str) -> list[Region]:
-        path = Path(self._options.regions or RunLayout(self._run).regions())
+    def _regions(self, file: str, options: FitOptions) -> list[Region]:
+        path = Path(options.regions or RunLayout(self._run).regions())
         regions = read_regions(path) if path.is_file() else {}
         return regions_for(VideoIndex([], moved=self._moved).relocate_regions(regions), file)
+
+    def _check_regions_are_kept(self, unchanged: Iterable[str]) -> None:
+        """Raise ``UserError`` if the boxes for a resized video would displace those of a video that has not changed."""
+        stored = read_options(self._run) or self._options
+        for file in sorted(unchanged):
+            before = self._regions(file, stored)
+            if len(pair_regions(before, self._regions(file, self._options))) < len(before):
+                raise UserError(
+                    f"--region would also change the regions of {_shown(file)}, which has not been replaced. Pass a "
+                    "CSV file with the regions of each video instead (docs/labels.md)."
+                )
 
     def _accept(self, change: Change, records: Sequence[VideoRecord], has_new_regions: bool) -> None:
         """Attach the records and the path of a video to its replacement, within a transaction of the store."""
@@ -410,7 +437,7 @@ class VideoHistory:
         self._moved = {former: file for former, file in moved.items() if former != new_path}
 
         is_resized = old.size not in (None, new.size)
-        regions = self._regions(new_path) if is_resized else []
+        regions = self._regions(new_path, self._options) if is_resized else []
         if regions and not has_new_regions:
             raise UserError(
                 f"The frame size has changed, so the regions have to be given again:\n{change.describe()}\nRepeat this "

@@ -135,6 +135,17 @@ def test_regions_have_to_be_given_again_for_another_size(source: str) -> None:
     assert coded_bouts("run") == BOUTS
 
 
+def test_the_boxes_for_one_resized_video_do_not_displace_those_of_the_others() -> None:
+    start("page", regions=["left=0,0,24,32"])
+    write_recording("videos/a.mp4", 0, width=96)
+    with pytest.raises(UserError, match=r"b\.mp4.*CSV"):
+        refit(accept=["all"], regions=["left=0,0,48,32"])
+
+    Path("boxes.csv").write_text("path,region,left,top,width,height\na.mp4,left,0,0,48,64\nb.mp4,left,0,0,24,32\n")
+    refit(accept=["all"], regions=["boxes.csv"])
+    assert coded_bouts("run") == BOUTS
+
+
 def test_codings_stay_with_their_content_when_names_are_swapped() -> None:
     start("page")
     write_recording("videos/a.mp4", 1)
