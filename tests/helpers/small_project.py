@@ -39,6 +39,7 @@ SOURCES = (
 SMALL = """
 targets:
   demo:
+    distillation: null
     experiments: [teacher_demo, baseline_demo, d3d_demo, d3d_demo_transfer, rgb_flow_demo, rgb_rgb_demo]
     compare: [[d3d_demo, baseline_demo]]
 datasets:
