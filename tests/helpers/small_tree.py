@@ -94,7 +94,7 @@ def make_tree(root: Path, num_videos: int = 8, motion: bool = False) -> Layout:
         record = {
             "stage": "extract_frames",
             "digest": f"frames {number}",
-            "parameters": {},
+            "parameters": {"frames": {"short_side": HEIGHT}},
             "inputs": {layout.key(shard_list): artifact_digest(shard_list)},
             "versions": {"ffmpeg": "7.0"},
         }

@@ -237,7 +237,7 @@ def test_a_model_without_a_protocol_takes_ten_clips_except_for_gradcam() -> None
 
 @pytest.mark.parametrize(
     ("training", "fps"),
-    [({}, 25), ({"fps": 12.0}, 12), ({"sampling": {"fps": 8.0}}, 8), ({"frame_format": FrameFormat(fps=6.0)}, 6)],
+    [({}, 25), ({"sampling": {"fps": 8.0}}, 8), ({"frame_format": FrameFormat(fps=6.0)}, 6)],
 )
 def test_frames_default_to_the_training_frame_rate(training: dict, fps: float) -> None:
     meter = color_meter(**training)

@@ -34,6 +34,7 @@ SHARED = {
     "recipe.precise_bn_batches": "running statistics lag behind weights that still change quickly",
 }
 D3D = SHARED | {
+    "protocol.*": "the paper pads each video to 250 frames, which is many times the length of a synthetic one",
     "init_from": "there are no ImageNet weights at a quarter of the width",
     "model.options.norm_scale": "only torchvision's ImageNet weights need BatchNorm scales",
     "model.options.temporal_init": "the identity preserves ImageNet features, but sees no motion at first",

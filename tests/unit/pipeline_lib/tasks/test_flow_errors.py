@@ -223,9 +223,9 @@ def test_the_plot_has_a_line_per_network_and_a_point_per_layer(tmp_path: Path) -
     points, _, (bars,) = axes.containers[0].lines
     mean = points.get_ydata()[0]
     low, high = bars.get_segments()[0][:, 1]
-    # The t interval over three runs with a standard deviation of 0.1 is combined with ±0.1 over the two videos.
+    # The t interval over three runs with a standard deviation of 0.1 is combined with that over the two videos.
     assert mean == pytest.approx(1.5) and mean - low == pytest.approx(high - mean) == pytest.approx(
-        np.hypot(4.303 * 0.1 / 3**0.5, 0.1), rel=0.02
+        np.hypot(4.303 * 0.1 / 3**0.5, 12.706 * 0.1), rel=0.02
     )
     assert layers(axes) == ["3A", "4F"]
     assert axes.get_ylabel() == "end-point error, pixels"

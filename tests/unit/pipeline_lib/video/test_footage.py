@@ -234,7 +234,7 @@ def test_every_prediction_path_resamples_to_the_training_frame_rate(predictor: P
     for prediction in (
         predictor.predict(write(tmp_path / "a.mkv", fast, 75, "-c:v ffv1"), num_clips=1),
         predictor.predict(fast, num_clips=1, fps=75),
-        *predictor.stream(fast, fps=75),
+        *predictor.stream(fast, num_clips=1, fps=75),
     ):
         np.testing.assert_array_equal(prediction.probabilities, expected)
 
