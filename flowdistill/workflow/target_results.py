@@ -38,6 +38,7 @@ def load_target_results(
         A table with accuracies and mAP in percent, and end-point errors in pixels. A metric such as ``video_top1``
         comes with its sample standard deviation over several runs (``video_top1_std``), or with the 95% CI of a single
         run (``video_top1_low``, ``video_top1_high``). Each swept key has a column, and ``notes`` holds any caveats.
+        The models of a distillation also have their short ``name`` and their ``ms_per_video``.
 
     Raises:
         UserError: If the target is unknown or has not finished.

@@ -7,6 +7,7 @@ from typing import Any, Literal, TypeAlias
 import pandas as pd
 
 from pipeline_lib.report.collect import Report
+from pipeline_lib.report.distillation import DistillationSummary
 from pipeline_lib.report.results import MetricColumn, Result
 from pipeline_lib.report.results_table import ResultRow, Table, result_tables
 from pipeline_lib.utils.errors import UserError
@@ -18,7 +19,7 @@ SUFFIXES = (".csv", ".json", ".tex")
 _LATEX_ESCAPES = str.maketrans(
     {character: f"\\{character}" for character in "&%$#_{}"}
     | {"\\": r"\textbackslash{}", "~": r"\textasciitilde{}", "^": r"\textasciicircum{}"}
-    | {"<": "$<$", ">": "$>$", "±": r"$\pm$", "−": "$-$", "–": "--"}
+    | {"<": "$<$", ">": "$>$", "±": r"$\pm$", "−": "$-$", "–": "--", "λ": r"$\lambda$", "…": r"\dots{}"}
 )
 
 
@@ -48,6 +49,8 @@ def _notes(table: Table, row: ResultRow) -> dict[int, str]:
 
 
 def _experiment_records(report: Report) -> Iterator[dict[str, Any]]:
+    summary = DistillationSummary.of(report)
+    distilled = list(summary.rows.values()) if summary else []
     for table in result_tables(report):
         for row in table.rows:
             result = row.result
@@ -59,6 +62,9 @@ def _experiment_records(report: Report) -> Iterator[dict[str, Any]]:
                 # The CI of one run says nothing about the mean of several.
                 if spread is None:
                     record |= _interval(column, result)
+            for model in distilled:
+                if model.result is result:
+                    record = {"name": model.name} | record | {"ms_per_video": round(model.milliseconds, 1)}
             yield record | {"notes": " ".join(_notes(table, row).values())}
 
 
@@ -189,4 +195,8 @@ def results_file(report: Report, rows: Rows, suffix: str) -> str:
     if rows == "runs":
         raise UserError("--rows runs requires a .csv or .json file.")
     tables = [_latex_differences(report)] if rows == "differences" else map(_latex_results, result_tables(report))
+    summary = DistillationSummary.of(report)
+    if summary is not None and rows == "experiments":
+        caption = " ".join([summary.legend, *summary.caveats])
+        tables = [_latex_table(summary.header, summary.cells, 3, caption), *tables]
     return "\n\n".join([r"% Requires \usepackage{booktabs}.", *tables]) + "\n"
