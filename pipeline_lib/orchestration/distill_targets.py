@@ -281,6 +281,9 @@ class _Template:
         changes |= InputSize.of_model(self.model).required_changes(sampling.model_copy(update=changes))
 
         overrides: dict[str, Any] = merged({"sampling": changes}, self.settings.overrides)
+        batch_size = overrides.get("global_batch_size")
+        if isinstance(batch_size, int) and batch_size < (self.preset_recipe.micro_batch_size or 0):
+            overrides.setdefault("micro_batch_size", batch_size)
         return overrides
 
     @cached_property

@@ -50,7 +50,9 @@ def test_a_dataset_needs_no_settings_to_get_the_papers_comparison(plan_with):
 
 
 @pytest.mark.parametrize("preset", ["small", "gpu"])
-@pytest.mark.parametrize("overrides", [{}, {"epochs": 7}, {"steps": 1000}, {"epochs": 500, "min_steps": 0}])
+@pytest.mark.parametrize(
+    "overrides", [{}, {"epochs": 7, "global_batch_size": 8}, {"steps": 1000}, {"epochs": 500, "min_steps": 0}]
+)
 def test_the_students_get_as_many_steps_as_the_baseline(plan_with, preset, overrides):
     plan = plan_with({"preset": preset, "overrides": overrides})
     if "epochs" in overrides:
