@@ -315,11 +315,15 @@ def weights(
 ) -> None:
     """Plot the distribution of a model's convolution weights per temporal offset."""
     from flowdistill.inference.load import find_imported, find_weights, locate_run
+    from flowdistill.runs.distill_folder import DistillFolder
     from pipeline_lib.report.plots.representations import QUANTILES, read_layers, select_layers, weights_figure
     from pipeline_lib.report.plotting import save_figure
     from pipeline_lib.utils.text import text_table
 
     common.check_output(output, (".png", ".svg"))
+    folder = DistillFolder.find(model)
+    if folder is not None:
+        folder.check_single_network()
     if model.endswith(".safetensors"):
         path = Path(model)
     elif model.startswith("imported/"):

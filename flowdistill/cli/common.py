@@ -178,7 +178,11 @@ class ReplicateOptions(ResultOptions):
         if folder is not None:
             reject_options("a folder of `distill`", project=self.project, root=self.root)
             folder.approved_plugins()
+            folder.check_single_network()
             self.experiment = folder.experiment()
+            with suppress(UserError):
+                # The model need not have been trained yet.
+                folder.warn_if_stale(self.split, self.seed)
             self.configfiles = [folder.config_file, *(self.configfiles or ())]
             self.root = folder.layout.root
 

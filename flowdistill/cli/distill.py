@@ -1,6 +1,7 @@
 """Run D3D's comparison on a user's dataset with one command."""
 
 import logging
+import math
 import tempfile
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Literal
@@ -88,12 +89,15 @@ def distill(
     from flowdistill.runs.distill_folder import DATASET, FILE_NAME, DistillFolder
     from flowdistill.workflow.distill_config import updated_config
     from flowdistill.workflow.terminal import check_snakemake_options
+    from pipeline_lib.config.data import check_data
     from pipeline_lib.datasets.annotation_files import read_listing
     from pipeline_lib.datasets.schema import TEST
     from pipeline_lib.orchestration.load_config import nested
 
     if context.args and not context.args[0].startswith("-"):
         raise UserError(f"Unexpected argument `{context.args[0]}`. Separate several values with commas, as in 1,10.")
+    if lr is not None and not 0 < lr < math.inf:
+        raise UserError(f"--lr {lr:g}: expected a positive number, such as 0.001.")
     changes, one_run_settings, forwarded = _split_options(context.args)
     check_snakemake_options(forwarded, "distill", [name for option in context.command.params for name in option.opts])
 
@@ -104,6 +108,7 @@ def distill(
         raise UserError(f"{source} is not an earlier output folder, so name a new one, as in --output d3d.")
     folder = DistillFolder(output or source)
     common.check_output(folder.config_file)
+    folder.remember()
     new_source = None if is_earlier_output else source
 
     section = f"distillations.{DATASET}"
@@ -127,6 +132,7 @@ def distill(
     plan = _validated_plan(folder, text, on_cluster)
     if init_from is not None:
         _check_checkpoint(plan)
+    check_data(str(folder.path), [DATASET], plan.configuration.datasets)
     listing = read_listing(plan.configuration.datasets[DATASET])
     has_test_subset = any(TEST in video.subsets for video in listing.videos)
     if has_test_subset and ("distillations", DATASET, "subset") not in plan.sources.origins:
@@ -219,8 +225,12 @@ def _check_checkpoint(plan: "Plan") -> None:
 
 
 def _run(folder: "DistillFolder", text: str, without_options: str, settings: list[str], forwarded: list[str]) -> int:
-    """Save the configuration and run it. If the workflow refuses it before any training, take the options back."""
+    """Save the configuration and run it. If the workflow refuses it before any training, take the options back.
+
+    A dry run keeps them only if nothing has been trained yet, so that it never makes a model stale.
+    """
     from flowdistill.workflow.distill_config import write_config
+    from pipeline_lib.orchestration.runtime.flags import read_flags
 
     def trainings() -> set[tuple[Path, int]]:
         # A trial has an output root of its own.
@@ -231,7 +241,9 @@ def _run(folder: "DistillFolder", text: str, without_options: str, settings: lis
     write_config(folder.config_file, text)
     logger.info(f"The configuration is in {folder.config_file}.")
     has_failed = False
+    is_preview = False
     try:
+        is_preview = read_flags(["snakemake", *forwarded]).is_dry_run and bool(folder.layout.trained())
         status = workflow.run_folder(folder, [], settings, forwarded)
         has_failed = status == 1
         return status
@@ -239,9 +251,10 @@ def _run(folder: "DistillFolder", text: str, without_options: str, settings: lis
         has_failed = True
         raise
     finally:
-        if has_failed and text != without_options and trainings() <= earlier_trainings:
+        is_refused = has_failed and trainings() <= earlier_trainings
+        if (is_refused or is_preview) and text != without_options:
             write_config(folder.config_file, without_options)
-            if not earlier_trainings:
+            if not earlier_trainings and not is_preview:
                 folder.layout.presets().unlink(missing_ok=True)
             logger.info("No training has started, so the options of this command were not saved.")
 

@@ -37,6 +37,7 @@ def experiments(
     config: common.ConfigOptions,
 ) -> None:
     """List experiments with their dataset, model, recipe and published results."""
+    names = [config.resolve(name) for name in names or ()]
     plan = config.plan
     valid = [*plan.configuration.experiments, *plan.targets]
     selected = [name for name in names or () if name in valid]

@@ -35,10 +35,8 @@ def _find_weights(name: str) -> Path | None:
 
     folder = DistillFolder.find(path)
     if folder is not None:
-        network = folder.layout.weights(*folder.replicate())
-        if not network.is_file():
-            raise UserError(f"{name} is an ensemble. Name one network, such as {folder.path / 'two_phase'}.")
-        return network
+        folder.check_single_network()
+        return folder.layout.weights(*folder.replicate())
 
     candidates = [path / WEIGHTS, path / "1-0" / WEIGHTS, Layout(Path("output")).weights(name, 1, 0)]
     exported = path / hub.WEIGHTS

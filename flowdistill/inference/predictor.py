@@ -510,7 +510,7 @@ class EnsemblePredictor(Predictor):
         names = ", ".join(member.name for member in self.members)
         raise UserError(
             f"{self.name} is an ensemble, but this needs a single network. Use one of its members (`.members` in "
-            f"Python): {names}."
+            f"Python): {names}. In a folder of `distill`, they are called FOLDER/baseline, FOLDER/two_phase and so on."
         )
 
     def _combine(self, predictions: Sequence[Prediction]) -> Prediction:

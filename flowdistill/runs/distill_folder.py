@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any
 from flowdistill.runs.trust import check_plugins
 from pipeline_lib.artifacts.atomic import write_bytes
 from pipeline_lib.artifacts.layout import Layout
+from pipeline_lib.config.data import MissingDataError
 from pipeline_lib.config.distillations import DEFAULT_MODEL, PREFIX, DistillConfig
 from pipeline_lib.config.errors import parsed
 from pipeline_lib.config.merge import read_yaml
@@ -31,6 +32,7 @@ EXCLUDE_FROM_FINGERPRINT = True
 DATASET = "mine"
 TARGET = PREFIX + DATASET
 FILE_NAME = "distill.yaml"
+_ENSEMBLES = (DEFAULT_MODEL, "control", "two_stream")
 
 
 @dataclass(frozen=True)
@@ -107,6 +109,14 @@ class DistillFolder:
             raise UserError(f"{self.path} has no file or model `{name}`. Its models are {', '.join(models)}.")
         return models[name]
 
+    def check_single_network(self) -> None:
+        """Raise ``UserError`` if the named model is an ensemble, and say how to name its networks."""
+        if (self.part or DEFAULT_MODEL) in _ENSEMBLES:
+            raise UserError(
+                f"{self.path / self.part} is an ensemble, but this needs a single network. Name one, such as "
+                f"{self.path}/baseline or {self.path}/two_phase."
+            )
+
     def target(self) -> str:
         """Return the workflow's name for the whole folder, or for the model or stage that ``part`` names."""
         from pipeline_lib.orchestration.jobs import STAGE_RULES
@@ -150,6 +160,7 @@ class DistillFolder:
 
     def scores(self) -> Path:
         """Return the predictions behind the named model's row of the table, for its first split and seed."""
+        self.warn_if_stale()
         replicate = self.plan().replicate(*self.replicate())
         return replicate.scores(replicate.entry.protocols[0])
 
@@ -173,7 +184,7 @@ class DistillFolder:
         write_bytes(path, "".join(f"{video}\n" for video in videos["path"]).encode())
         return path
 
-    def warn_if_stale(self, split: int | None, seed: int | None) -> None:
+    def warn_if_stale(self, split: int | None = None, seed: int | None = None) -> None:
         """Log a warning if the named model does not match the folder's configuration, its videos or the code."""
         from pipeline_lib.orchestration.status import quick_reruns, stale_reason
 
@@ -183,8 +194,11 @@ class DistillFolder:
             reruns = quick_reruns(self.plan())
             metrics = reruns.plan.replicate(*replicate).metrics[0]
             pending = reruns.in_order(reruns.pending([reruns.jobs.name(metrics)]))
+        except MissingDataError:
+            logger.info(f"The training videos of {name} are not available, so it was not checked for being stale.")
+            return
         except UserError as error:
-            logger.warning(f"It could not be checked whether {name} is up to date: {str(error).splitlines()[0]}")
+            logger.warning(f"It could not be checked whether {name} is up to date: {error}")
             return
 
         # Frames or flow that `gc` has deleted come first, but are not the cause.

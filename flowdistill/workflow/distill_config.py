@@ -66,7 +66,9 @@ def updated_config(
         _set_source(dataset, source.resolve())
     if video_folder is not None:
         if dataset.get("format") == "folder":
-            raise UserError("--videos applies only to a table, but the dataset is a folder. Leave the option out.")
+            raise UserError(
+                "--videos applies only to a table. Name the class folders directly: distill VIDEOS -o OUTPUT"
+            )
         dataset["videos"] = _inline([str(video_folder.resolve())])
 
     for values in changes:

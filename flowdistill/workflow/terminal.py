@@ -67,13 +67,17 @@ def check_snakemake_options(words: Sequence[str], command: str, own_options: Seq
     if not words:
         return
     from snakemake.cli import get_argument_parser
+    from snakemake.exceptions import CliException
 
     def refuse(message: str) -> NoReturn:
         raise UserError(f"{message.rstrip('.')} (see `flowdistill {command} --help`).")
 
     parser = get_argument_parser()
     parser.error = refuse
-    _, unknown = parser.parse_known_args(list(words))
+    try:
+        _, unknown = parser.parse_known_args(list(words))
+    except CliException as error:
+        refuse(str(error))
     for word in unknown:
         if word.startswith("-"):
             name = word.partition("=")[0]

@@ -337,7 +337,7 @@ def _checker(root: Path, path: Path) -> Callable[[Path], object] | None:
     parts = path.absolute().relative_to(root.absolute()).parts
     top_folder = parts[0]
     name = path.name
-    if name.endswith(_SIDECAR):
+    if name.endswith((_SIDECAR, ".provenance.json")):
         return read_checked_json
     if path.suffix == ".pt" and "checkpoints" in parts[-2]:
         return _check_checkpoint

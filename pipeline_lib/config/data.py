@@ -24,6 +24,7 @@ from pipeline_lib.config.motions import METHODS, FlowEdgesParameters, MotionMeth
 from pipeline_lib.config.registry import FORMATS, Format
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.storage import as_path, is_remote
+from pipeline_lib.utils.suggestions import suggest, suggested_folder
 
 MAX_AUTO_SHARDS = 256
 """Upper bound on the number of shards when it is chosen automatically."""
@@ -411,8 +412,13 @@ def check_data(target: str, names: Iterable[str], datasets: Mapping[str, Dataset
     problems = list(dict.fromkeys(problem for name in names for problem in missing_data(name, datasets[name])))
     if problems:
         lines = "\n".join(f"  {problem}" for problem in problems)
-        raise MissingDataError(
-            f"{target} needs data that is missing:\n{lines}\nSet these keys in config.yaml, or in your own file "
-            f"passed after the target: --configfile my.yaml. See {DOCUMENT} for the keys and docs/manifests.md for "
-            "the formats."
+        remedy = (
+            "Set these keys in config.yaml, or in your own file passed after the target: --configfile my.yaml. "
+            f"See {DOCUMENT} for the keys and docs/manifests.md for the formats."
         )
+        folder = suggested_folder()
+        if folder is not None:
+            remedy = (
+                f"If the dataset has moved, run `{suggest('distill', 'NEW_PATH', '-o', folder, with_config=False)}`."
+            )
+        raise MissingDataError(f"{target} needs data that is missing:\n{lines}\n{remedy}")

@@ -93,7 +93,15 @@ def test_a_table_gives_a_student_that_is_deployed_moved_and_updated(folder: Path
     second = weights_files(elsewhere)
     assert first.items() < second.items() and set(second) - set(first) == {"d3d_distill_weight_10", "undistilled"}
 
-    distill(elsewhere, "run", "--set", "experiments.distill_mine_teacher.overrides.dropout=0.1", "--dry-run")
+    flowdistill(elsewhere, "results", "run", "-o", "results.csv")
+    assert pd.read_csv(elsewhere / "results.csv", index_col="name").loc["student", "ms_per_video"] > 0
+    assert "run/baseline" in flowdistill(elsewhere, "evaluate", "--experiment", "run", status=2)
+
+    config = elsewhere / "run/distill.yaml"
+    saved = config.read_text()
+    distill(elsewhere, "run", "--seeds", "1", "--dry-run")
+    assert config.read_text() == saved
+    config.write_text(saved + "experiments: {distill_mine_teacher: {overrides: {dropout: 0.1}}}\n")
     assert "stale" in flowdistill(folder, "predict", "elsewhere/run", videos[0])
     assert "stale" not in flowdistill(folder, "predict", "elsewhere/run/baseline", videos[0])
 
@@ -101,6 +109,7 @@ def test_a_table_gives_a_student_that_is_deployed_moved_and_updated(folder: Path
     shutil.rmtree(folder / "clips")
     (folder / "clips.csv").unlink()
     flowdistill(folder, "predict", "elsewhere/run", str(video))
+    assert "-o run" in distill(elsewhere, "run", status=2)
 
 
 def test_options_that_the_workflow_refuses_are_not_saved(folder: Path) -> None:

@@ -4,6 +4,7 @@ import http.client
 import json
 import logging
 import re
+import shlex
 import urllib.parse
 import urllib.request
 from collections.abc import Iterator
@@ -232,7 +233,8 @@ def _manual_import(name: str, source: Source, layout: Layout) -> str:
     remote = " and ".join(_urls(source.url)) if source.url else source.about
     if source.hub is not None:
         remote = f"{WEIGHTS} of {source.hub} on Hugging Face's hub"
-    return f"get {remote} elsewhere, and run `flowdistill weights import {name} FILE --root {layout.root}`"
+    command = shlex.join(["flowdistill", "weights", "import", name, "FILE", "--root", str(layout.root)])
+    return f"get {remote} elsewhere, and run `{command}`"
 
 
 def unfetchable(name: str, source: Source, layout: Layout) -> str | None:

@@ -50,7 +50,7 @@ def test_short_names_lead_to_the_planned_experiments_in_a_moved_folder(folder: D
     ("options", "remedy"),
     [
         ("--epoch 3", "--epochs"),
-        ("--cores", "--cores"),
+        ("--cores x", "cores"),
         ("--set epochs=3", r"overrides\.epochs=3"),
         ("--set output=elsewhere", "--output"),
         ("--epochs 3 --lr -1", "lr"),
