@@ -63,7 +63,7 @@ def test_every_suggested_command_works(tmp_path: Path, monkeypatch: pytest.Monke
 
     page = Path("my results/report/rgb+again.html").read_text(encoding="utf-8")
     commands = dict.fromkeys(map(html.unescape, re.findall("<code>(flowdistill [^<]*)</code>", page)))
-    assert {command.split()[1] for command in commands} == {"predict", "results", "provenance"}
+    assert {command.split()[1] for command in commands} == {"predict", "export", "results", "provenance"}
     for command in commands:
         assert "stale" not in paste(command)
     table = load_target_results("report", config, settings=SETTINGS)
