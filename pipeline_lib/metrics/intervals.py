@@ -34,11 +34,12 @@ def resamples(count: int, draws: int = NUM_RECOMPUTED) -> Iterator[np.ndarray]:
 
 def wilson_interval(num_correct: int, num_trials: int) -> tuple[float, float]:
     """Return the 95% Wilson score interval of a proportion."""
-    # Lazy import: scipy.stats takes seconds to load, and most commands only read stored metrics.
-    from scipy.stats import binomtest
-
-    interval = binomtest(num_correct, num_trials).proportion_ci(0.95, method="wilson")
-    return float(interval.low), float(interval.high)
+    # SciPy's `binomtest` gives the same interval, but importing it takes longer than a small evaluation.
+    z = ndtri(0.975)
+    num_wrong = num_trials - num_correct
+    center = (num_correct + z**2 / 2) / (num_trials + z**2)
+    half_width = z * math.sqrt(num_correct * num_wrong / num_trials + z**2 / 4) / (num_trials + z**2)
+    return float(center - half_width) if num_correct else 0.0, float(center + half_width) if num_wrong else 1.0
 
 
 def unseen_fraction(num_videos: int) -> float:
