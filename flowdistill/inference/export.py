@@ -490,7 +490,7 @@ def _export_clip_network(adapter: ClipAdapter, path: Path) -> dict[str, str]:
     time: tuple[int, ...] = (2,)
     space: tuple[int, ...] = (3, 4)
     if needs.num_frames is not None:
-        static["frames"] = f"the model takes clips of exactly {needs.num_frames} frames"
+        static["frames"] = f"the model takes clips of exactly {_clip_shape(adapter)[1]} frames"
         time = ()
     if needs.side is not None:
         static["height and width"] = f"the model takes clips of exactly {needs.side} × {needs.side} px"

@@ -15,7 +15,7 @@ from flowdistill.runs.trust import check_plugins
 from pipeline_lib.artifacts.atomic import write_bytes
 from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.config.data import MissingDataError
-from pipeline_lib.config.distillations import DEFAULT_MODEL, PREFIX, DistillConfig
+from pipeline_lib.config.distillations import DEFAULT_MODEL, ENSEMBLES, PREFIX, DistillConfig
 from pipeline_lib.config.errors import parsed
 from pipeline_lib.config.merge import read_yaml
 from pipeline_lib.utils.errors import UserError
@@ -32,7 +32,6 @@ EXCLUDE_FROM_FINGERPRINT = True
 DATASET = "mine"
 TARGET = PREFIX + DATASET
 FILE_NAME = "distill.yaml"
-_ENSEMBLES = (DEFAULT_MODEL, "control", "two_stream")
 
 
 @dataclass(frozen=True)
@@ -111,7 +110,7 @@ class DistillFolder:
 
     def check_single_network(self) -> None:
         """Raise ``UserError`` if the named model is an ensemble, and say how to name its networks."""
-        if (self.part or DEFAULT_MODEL) in _ENSEMBLES:
+        if (self.part or DEFAULT_MODEL) in ENSEMBLES:
             raise UserError(
                 f"{self.path / self.part} is an ensemble, but this needs a single network. Name one, such as "
                 f"{self.path}/baseline or {self.path}/two_phase."

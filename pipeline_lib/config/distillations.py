@@ -16,6 +16,12 @@ PREFIX = "distill_"
 AUTO = "auto"
 DEFAULT_MODEL = "student"
 """The short name of the model to deploy. It is fixed in advance, so no test video takes part in choosing it."""
+ENSEMBLES = {
+    DEFAULT_MODEL: ("baseline", "two_phase", "encoder"),
+    "control": ("baseline", "undistilled", "untrained_encoder"),
+    "two_stream": ("baseline", "teacher"),
+}
+"""The roles of each ensemble's members."""
 SWEPT_KEY = "objective.distill_weight"
 
 
@@ -92,7 +98,8 @@ class DistillConfig(Section):
     """Options of the loss on the labels, for every model: ``label_smoothing``, ``class_weights``, ``multi_label``."""
     overrides: dict[str, Any] = {}
     """Overrides of the preset's recipe. The length and the learning rate are those of the baseline and the D3D student,
-    and the other trainings keep their proportions."""
+    and the other trainings keep their proportions. The classifier on the motion encoder has the recipe
+    ``motion_fisher``, and takes only ``class_balanced`` and ``sampling.flip`` from here."""
     motion_overrides: dict[str, Any] = {}
     """If ``model`` is not the network of the preset ``small``, the student's motion network and its teacher follow that
     preset instead of ``overrides``. This changes their recipe."""
@@ -104,7 +111,7 @@ class DistillConfig(Section):
             >>> DistillConfig(distill_weight=[1, 10]).models("mine")["d3d_10"]
             'distill_mine_d3d_distill_weight_10'
         """
-        roles = [DEFAULT_MODEL, *(["control"] if self.controls else []), "baseline", "two_phase"]
+        roles = [DEFAULT_MODEL, *(["control"] if self.controls else []), *ENSEMBLES[DEFAULT_MODEL]]
         models = {role: experiment_name(dataset, role) for role in roles}
         for position, weight in enumerate(self.distill_weight):
             name = f"d3d_{weight:g}" if position else "d3d"

@@ -31,6 +31,7 @@ SAMPLING_KEYS = {
     "fps",
     "spacing",
     "frame_offset",
+    "center_pairs",
     "interpolate",
     "pad_mode",
     "crop",

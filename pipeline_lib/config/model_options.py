@@ -517,6 +517,29 @@ class MotionEncoderOptions(NetworkOptions):
     takes_flow: ClassVar[bool] = False
 
 
+class MotionFisherOptions(NetworkOptions):
+    """Options for the classifier on the frozen motion encoder (pipeline_lib/models/motion_fisher.py)."""
+
+    endpoints: ClassVar[tuple[str, ...]] = ("features",)
+    takes_pairs: ClassVar[bool] = True
+    takes_flow: ClassVar[bool] = False
+
+    pretrained: bool = True
+    """Use the encoder that was distilled from optical flow. If false, use one with random weights, as a control."""
+    num_frames: int = Field(default=16, ge=8, multiple_of=2)
+    """Number of frame pairs per clip."""
+    side: int = Field(default=96, ge=32, multiple_of=8)
+    """Height and width of a clip in pixels."""
+
+    @property
+    def clip_frames(self) -> int:
+        return self.num_frames
+
+    @property
+    def clip_side(self) -> int:
+        return self.side
+
+
 class PretrainedOptions(NetworkOptions):
     """Options for a pretrained backbone with a new linear classifier (pipeline_lib/models/backbone.py)."""
 

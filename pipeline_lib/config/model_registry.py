@@ -6,6 +6,7 @@ from typing import Any, NamedTuple
 from pipeline_lib.config.model_options import (
     InceptionOptions,
     MotionEncoderOptions,
+    MotionFisherOptions,
     MotionNetOptions,
     MViTOptions,
     NetworkOptions,
@@ -28,6 +29,7 @@ MVIT = "pipeline_lib.models.mvit"
 SWIN = "pipeline_lib.models.swin3d"
 MOTION_NET = "pipeline_lib.models.motion_net"
 MOTION_ENCODER = "pipeline_lib.models.motion_encoder"
+MOTION_FISHER = "pipeline_lib.models.motion_fisher"
 BACKBONE = "pipeline_lib.models.backbone"
 
 # The two families of S3D-G, Figure 4. The stem spans seven frames (Figure 2). The separable family factorizes "each 3D
@@ -114,6 +116,7 @@ NETWORKS: dict[str, ModelEntry] = {
         (SWIN, SwinOptions, {"torchvision/swin3d_t": {}}),
         (MOTION_NET, MotionNetOptions, {"motion_net_small": {}, "motion_net_large": {"width": 32}}),
         (MOTION_ENCODER, MotionEncoderOptions, {"motion_encoder": {}}),
+        (MOTION_FISHER, MotionFisherOptions, {"motion_fisher": {}}),
         (BACKBONE, PretrainedOptions, {"hub": {}}),
     )
     for name, options in family.items()

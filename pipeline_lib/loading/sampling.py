@@ -534,10 +534,11 @@ def video_requests(protocol: EvalConfig, sampling: SamplingConfig, video: Stored
         length = whole_length(protocol, num_frames, stride, video.num_frames)
         clips = [replace(request, stride=stride, num_frames=length)]
     elif sampling.spacing == "segments":
+        # Clips of pairs can be spread over the segments. Other clips are identical, as in PySlowFast's ssv2.py.
+        is_spread = frame_offset and not sampling.center_pairs
         clips = []
         for clip in range(protocol.num_clips):
-            # Clips of pairs are spread over the segments. Other clips are identical, as in PySlowFast's ssv2.py.
-            shift = np.full(num_frames, (clip + 0.5) / protocol.num_clips) if frame_offset else None
+            shift = np.full(num_frames, (clip + 0.5) / protocol.num_clips) if is_spread else None
             frames = segment_frames(num_frames, max(1, video.num_frames - math.ceil(frame_offset or 0)), shift)
             clips.append(replace(request, start=frames[0], frames=frames, frame_offset=frame_offset))
     else:

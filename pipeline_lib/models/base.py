@@ -26,7 +26,7 @@ class ClipInput:
 
     Attributes:
         channels: 3 for RGB, 2 for flow.
-        num_frames: Required T, or None for any.
+        num_frames: Required number of frames or pairs, or None for any.
         side: Required H and W in pixels, or None for any.
         takes_pairs: Whether the frames are pairs (``SamplingConfig.frame_offset``), which doubles T.
     """
@@ -47,10 +47,11 @@ class ClipInput:
                 f"the network was built for {self.channels} input channels and got a clip with {channels}: 3 is RGB, "
                 "2 is flow; set the experiment's modality to match"
             )
-        if self.num_frames is not None and num_frames != self.num_frames:
+        if self.num_frames is not None and num_frames != self.num_frames * (1 + self.takes_pairs):
+            length = f"{self.num_frames} {'frame pairs' if self.takes_pairs else 'frames'}"
             raise UserError(
-                f"the network takes clips of exactly {self.num_frames} frames and got {num_frames}; "
-                f"sample {self.num_frames} frames (in an experiment, with overrides.sampling.num_frames)"
+                f"the network takes clips of exactly {length} and got {num_frames} frames; "
+                f"sample {length} (in an experiment, with overrides.sampling.num_frames)"
             )
         if self.side is not None and (height, width) != (self.side, self.side):
             raise UserError(

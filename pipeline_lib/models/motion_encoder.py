@@ -110,11 +110,18 @@ class MotionFeatures(nn.Module):
         return {"plain": plain, "mirrored": plain + self._fisher_vectors(mirror(cells))}
 
     def _fisher_vectors(self, cells: Tensor) -> Tensor:
-        return torch.cat([codebook(cells) for codebook in self.codebooks])
+        return torch.cat([codebook(cells) for codebook in self.codebooks], dim=-1)
 
     def forward(self, pairs: Tensor) -> dict[str, Tensor]:
         """Return ``describe(cells(pairs))`` of uint8 (16, 2, 96, 128)."""
         return self.describe(self.cells(pairs))
+
+
+def gray_pairs(clip_BCTHW: Tensor) -> Tensor:
+    """Convert RGB frame pairs (B, 3, 2T, H, W) in [-1, 1] to the encoder's input, (B · T, 2, H, W) in gray levels."""
+    # Green is most of the luminance.
+    gray = 127.5 * (clip_BCTHW[:, 1] + 1)
+    return gray.reshape(-1, 2, *gray.shape[2:])
 
 
 class CellStage(nn.Module):
@@ -126,10 +133,8 @@ class CellStage(nn.Module):
 
     def forward(self, clip_BCTHW: Tensor) -> Tensor:
         """Map (B, 3, 2T, H, W) in [-1, 1] to the square roots of the histograms, (B, 24, T, H // 8, W // 8)."""
-        # Green is most of the luminance.
-        gray = 127.5 * (clip_BCTHW[:, 1] + 1)
-        roots: Tensor = self.features.encoder(gray.reshape(-1, 2, *gray.shape[2:]))
-        return torch.unflatten(roots, 0, (len(gray), -1)).transpose(1, 2)
+        roots: Tensor = self.features.encoder(gray_pairs(clip_BCTHW))
+        return torch.unflatten(roots, 0, (len(clip_BCTHW), -1)).transpose(1, 2)
 
 
 def build(config: MotionEncoderOptions, num_classes: int, in_channels: int) -> StagedNetwork:
@@ -157,6 +162,6 @@ def load_motion_features(path: Path = WEIGHTS) -> MotionFeatures:
     """Load the shipped motion features, or those of another training, frozen and in eval mode."""
     network = build(MotionEncoderOptions(), num_classes=1, in_channels=3)
     network.remove_classifier()
-    tensors, _ = load_weights(path)
-    network.load_state_dict(tensors)
+    if not network.input_scale.is_meta:
+        network.load_state_dict(load_weights(path)[0])
     return motion_features_of(network).eval().requires_grad_(False)

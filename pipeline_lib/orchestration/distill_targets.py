@@ -17,6 +17,7 @@ from pipeline_lib.config.base import flatten
 from pipeline_lib.config.distillations import (
     AUTO,
     DEFAULT_MODEL,
+    ENSEMBLES,
     PREFIX,
     SWEPT_KEY,
     DistillConfig,
@@ -92,7 +93,7 @@ def _comparison(dataset: str, settings: DistillConfig) -> dict[str, Any]:
     """Return the experiments of a distillation's target, and the pairs of them that are compared."""
     models = settings.models(dataset)
     pairs = [[name, models["baseline"]] for name in models.values() if name != models["baseline"]]
-    pairs += [[models[DEFAULT_MODEL], models[name]] for name in ("control", "two_phase") if name in models]
+    pairs += [[models[DEFAULT_MODEL], models[name]] for name in ("control", "two_phase", "encoder") if name in models]
     return {"experiments": list(models.values()), "compare": pairs}
 
 
@@ -342,8 +343,9 @@ class _Template:
         teacher = self._training("train_teacher", self.preset.teacher, model)
         return teacher | {"description": "Flow teacher", "modality": "flow", "motion": self.motion}
 
-    def _ensemble(self, description: str, *roles: str) -> dict[str, Any]:
-        return {"description": description, "members": list(map(self._name, roles)), "protocols": self.protocols}
+    def _ensemble(self, role: str, description: str) -> dict[str, Any]:
+        members = [self._name(member) for member in ENSEMBLES[role]]
+        return {"description": description, "members": members, "protocols": self.protocols}
 
     def _d3d_experiments(self) -> dict[str, dict[str, Any]]:
         """Return the four models of D3D's Table 2, trained by the paper's method."""
@@ -357,16 +359,16 @@ class _Template:
         # A single value is a sweep too, so that its student keeps its name when another value is added.
         student["sweep"] = {SWEPT_KEY: self.settings.distill_weight}
 
-        two_stream = self._ensemble("Baseline + flow teacher", "baseline", "teacher")
+        two_stream = self._ensemble("two_stream", "Baseline + flow teacher")
         return {"teacher": self._teacher(), "baseline": baseline, "d3d": student, "two_stream": two_stream}
 
     def _student_experiments(self) -> dict[str, dict[str, Any]]:
-        """Return the default student, which adds a small motion network to the baseline, and its control."""
+        """Return the default student, which adds two small motion models to the baseline, and its control."""
         settings = self.settings
         if self.preset.stem is not None and self.model.name == self.preset.model.name:
             if settings.motion_overrides:
                 raise self._error("motion_overrides", f"all networks are {self.model.name}, so use `overrides`.")
-            experiments = self._motion_experiments("teacher")
+            experiments = self._motion_experiments("teacher") | self._encoder_experiments(self.recipe)
         else:
             # Two-phase distillation has failed on a pretrained ResNet, so it is used only where it is known to work.
             changes: dict[str, Any] = dict.fromkeys(("model", "init_from", "frame_format", "motion"))
@@ -375,6 +377,7 @@ class _Template:
             changes["protocols"] = settings.protocols or self.preset.protocols
             small = replace(self, changes=changes)
             experiments = {"motion_teacher": small._teacher()} | small._motion_experiments("motion_teacher")
+            experiments |= small._encoder_experiments(self.recipe)
 
         # The validation videos are free to choose the weights only if the models are compared on other videos.
         dataset = _whole_dataset(self.dataset, self.sources.values["datasets"])
@@ -382,11 +385,9 @@ class _Template:
         if settings.subset == "test" and dataset.get("validation_fraction") != 0:
             weights["weights_from"] = (settings.protocols or self.preset.protocols)[0]
 
-        experiments[DEFAULT_MODEL] = self._ensemble("Baseline + two-phase", "baseline", "two_phase") | weights
+        experiments[DEFAULT_MODEL] = self._ensemble(DEFAULT_MODEL, "Baseline + both motion models") | weights
         if settings.controls:
-            experiments["control"] = (
-                self._ensemble("Student, trained without flow", "baseline", "undistilled") | weights
-            )
+            experiments["control"] = self._ensemble("control", "Student, trained without flow") | weights
         return experiments
 
     def _motion_experiments(self, teacher: str) -> dict[str, dict[str, Any]]:
@@ -419,6 +420,23 @@ class _Template:
         undistilled = self._training("train_baseline", PresetTraining(length=length))
         undistilled["description"] = "Motion network, trained without flow"
         return {"stem": stem, "two_phase": two_phase, "undistilled": undistilled}
+
+    def _encoder_experiments(self, baseline: Recipe) -> dict[str, dict[str, Any]]:
+        """Return the classifier on the pretrained motion encoder, and its control on an untrained one."""
+        encoder = self._training("finetune", PresetTraining())
+        encoder["description"] = "Pretrained motion encoder"
+        encoder["model"] = {"name": "motion_fisher"}
+        encoder["init_from"] = RANDOM
+        encoder["objective"]["freeze_backbone"] = True
+        # A linear classifier needs its own schedule, so it shares only the settings that describe the data.
+        encoder["recipe"] = "motion_fisher"
+        sampling = {"flip": baseline.sampling.flip, "frame_offset": self.recipe.sampling.frame_offset}
+        encoder["overrides"] = {"class_balanced": baseline.class_balanced, "sampling": sampling}
+        if not self.settings.controls:
+            return {"encoder": encoder}
+
+        changes = {"description": "Untrained motion encoder", "model": {"options": {"pretrained": False}}}
+        return {"encoder": encoder, "untrained_encoder": merged(encoder, changes)}
 
     def _add_defaults(self, section: str, name: str, defaults: dict[str, Any]) -> None:
         """Add an entry below the values that the user has given it, which keep their origins."""

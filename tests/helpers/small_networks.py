@@ -37,4 +37,6 @@ def small(name: str, in_channels: int = 3, **options: Any) -> VideoNetwork:
 def noise(network: VideoNetwork, batch: int = 2, frames: int = 8, height: int = 48, width: int = 48) -> torch.Tensor:
     """Return a batch of random clips. The given length and size apply unless the network requires fixed ones."""
     takes = network.input
-    return torch.randn(batch, takes.channels, takes.num_frames or frames, takes.side or height, takes.side or width)
+    if takes.num_frames:
+        frames = takes.num_frames * (1 + takes.takes_pairs)
+    return torch.randn(batch, takes.channels, frames, takes.side or height, takes.side or width)

@@ -102,7 +102,9 @@ def rows() -> list[ComplexityRow]:
             }
             input_sizes[model_registry.MOTION_ENCODER] = (32, 96)
             num_frames, side = input_sizes.get(entry.module, (16 if "motion" in name else 8, 224))
-            table.append(ComplexityRow(name, options.clip_frames or num_frames, options.clip_side or side))
+            if options.clip_frames:
+                num_frames = options.clip_frames * (1 + options.takes_pairs)
+            table.append(ComplexityRow(name, num_frames, options.clip_side or side))
     return table
 
 
