@@ -143,7 +143,7 @@ test-windows: $(STAMP) ## install the wheel under Wine, in WINE_FOLDER, and test
 soak: $(STAMP) ## the same tests with larger counts (many kills, many seeds); hours
 	@PATH="$(CURDIR)/$(BIN):$$PATH" pytest --soak --timeout 7200
 
-# The others train on whole datasets, for up to several hours each (docs/results.md): accuracy, d3d_datasets, detection on JHMDB,
+# The others train on whole datasets, for up to several hours each (docs/results.md): accuracy, student, detection on JHMDB,
 # encoders, familiarity, labeling and timeline. calibration, checking and forest_plot need their runs, and readme_figure needs its videos.
 BENCHMARKS := camera checksums dag flow_command flow_stage frames heads loader loader_memory \
 	manifest predict probes raft scenes scores training_loader training_step tvl1

@@ -109,7 +109,7 @@ def reference_features(paths: list[str], cache: Path) -> tuple[dict[str, np.ndar
     return dict(zip(paths, stored["features"], strict=True)), float(stored["seconds"])
 
 
-def reference_predictions(table: pd.DataFrame, features: dict[str, np.ndarray]) -> pd.Series:
+def reference_probabilities(table: pd.DataFrame, features: dict[str, np.ndarray]) -> pd.DataFrame:
     """Predict the test videos by logistic regression, with C chosen by grouped folds of the training videos."""
     inputs = np.stack([features[path] for path in table["path"]])
     test = (table["subset"] == "test").to_numpy()
@@ -118,7 +118,7 @@ def reference_predictions(table: pd.DataFrame, features: dict[str, np.ndarray]) 
     folds = GroupKFold(min(3, groups.nunique()))
     search = GridSearchCV(model, {"logisticregression__C": [0.001, 0.01, 0.1, 1.0]}, cv=folds)
     search.fit(inputs[~test], table["label"][~test], groups=groups)
-    return pd.Series(search.predict(inputs[test]), table["path"][test])
+    return pd.DataFrame(search.predict_proba(inputs[test]), table["path"][test], search.classes_)
 
 
 def run_fit(table: pd.DataFrame, run: Path, options: list[str]) -> tuple[pd.Series, dict, float]:
@@ -143,7 +143,7 @@ def measure(media: Path, dataset: str, output: Path, options: list[str]) -> dict
         predictions, results, spent = run_fit(table, output / "_".join([dataset, *options[1:]]), options)
         test = table[table["subset"] == "test"].set_index("path")
         # A video that `fit` rejects counts as a mistake.
-        parts.append(test.assign(fit=predictions, reference=reference_predictions(table, features)))
+        parts.append(test.assign(fit=predictions, reference=reference_probabilities(table, features).idxmax(axis=1)))
         encoders = results["models"].keys() & {"appearance", "motion"}
         branches.append({name: len(test) * results["models"][name]["top1"] for name in sorted(encoders)})
         seconds.append(round(spent))

@@ -3,6 +3,7 @@
     python benchmarks/encoders.py run       # about 2.5 CPU hours
     python benchmarks/encoders.py costs     # the CPU time per clip; use an idle machine
     python benchmarks/encoders.py report    # the tables of docs/results.md
+    python benchmarks/encoders.py control   # the untrained encoder that ships for `distill --controls`
 
 `run` calls `fit` with the plug-in reference_encoders.py, so that each dataset's features are computed once. It then
 fits the heads of `fit` for every fold, and fuses them in each combination of the table. Finished datasets are recorded
@@ -13,7 +14,7 @@ import argparse
 import os
 import subprocess
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 
 import av
@@ -22,7 +23,7 @@ import pandas as pd
 import torch
 from accuracy import DATASETS, MEDIA, listings, run_fit
 from common import log, machine, markdown_table, read_results, update_page
-from d3d_datasets import paired_difference, pooled_test_videos
+from student import paired_difference, pooled_test_videos
 from reference_encoders import FEATURES, ReferenceEncoder, mirrored_cells, weights_path
 
 from flowdistill.encoders.base import limited_threads
@@ -35,7 +36,9 @@ from pipeline_lib.artifacts.atomic import write_json
 from pipeline_lib.artifacts.layout import MANIFEST
 from pipeline_lib.artifacts.tables import read_table
 from pipeline_lib.metrics.intervals import Difference
+from pipeline_lib.models.io import save_weights
 from pipeline_lib.models.motion_encoder import load_motion_features
+from pipeline_lib.models.motion_fisher import UNTRAINED_WEIGHTS
 from pipeline_lib.objectives.flow_histograms import fit_codebook
 from pipeline_lib.report.results import signed
 from pipeline_lib.synthetic.dead_leaves import render_dead_leaves
@@ -61,9 +64,9 @@ NUM_CODEBOOK_CLIPS = 200
 
 
 @torch.no_grad()
-def fit_codebooks() -> None:
+def fit_codebooks(names: Iterable[str]) -> None:
     """Fit the codebooks that are missing, on the same synthetic clips as those of the shipped encoder."""
-    missing = [name for name in FEATURES if not weights_path(name).is_file()]
+    missing = [name for name in names if not weights_path(name).is_file()]
     if not missing:
         return
 
@@ -90,6 +93,13 @@ def fit_codebooks() -> None:
             fit_codebook(codebook, cells)
         weights_path(name).parent.mkdir(parents=True, exist_ok=True)
         torch.save(features.state_dict(), weights_path(name))
+
+
+def write_control() -> None:
+    """Save the untrained encoder and its codebooks in the package, in the format of the distilled encoder."""
+    fit_codebooks(["untrained"])
+    tensors = torch.load(weights_path("untrained"))
+    save_weights(UNTRAINED_WEIGHTS, {f"stages.cells.features.{key}": value for key, value in tensors.items()}, {})
 
 
 def measure(media: Path, dataset: str, run: Path, options: Sequence[str]) -> dict[str, str]:
@@ -232,7 +242,7 @@ def report(media: Path) -> None:
 def main() -> None:
     """Run one step of the benchmark."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("command", choices=["run", "costs", "report"])
+    parser.add_argument("command", choices=["run", "costs", "report", "control"])
     parser.add_argument("--datasets", nargs="+", choices=DATASETS, default=DATASETS, help="The datasets for `run`.")
     parser.add_argument("--media", type=Path, default=MEDIA, help="The folder of the eight datasets.")
     parser.add_argument("--output", type=Path, default=Path("output/encoders"), help="The folder for the runs.")
@@ -245,10 +255,13 @@ def main() -> None:
     if arguments.command == "report":
         report(media)
         return
+    if arguments.command == "control":
+        write_control()
+        return
 
     # `fit` also trains its heads on one thread.
     with limited_threads(1):
-        fit_codebooks()
+        fit_codebooks(FEATURES)
         if arguments.command == "costs":
             measure_costs(media)
         else:
