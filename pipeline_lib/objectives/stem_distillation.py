@@ -29,6 +29,7 @@ class StemDistillationObjective(TrainingObjective):
     """The sum over ``endpoints`` of the mean squared error, each divided by the variance of the teacher's features."""
 
     settings: StemDistillation
+    means: dict[str, float]
     variances: dict[str, float]
 
     @property
@@ -62,14 +63,19 @@ class StemDistillationObjective(TrainingObjective):
             for name, features in teacher(batch[self.teacher_modality], self.teacher_endpoints).items():
                 moments[name].append(torch.stack(torch.var_mean(features, correction=0)))
 
+        self.means = {}
         self.variances = {}
         for name, rows in moments.items():
             variances, means = torch.stack(rows).unbind(dim=1)
             total_variance = variances.mean() + means.var(correction=0)
+            self.means[name] = float(means.mean())
             self.variances[name] = max(float(total_variance), 1e-6)
 
     def losses(self, student: Forward, batch: Outputs, teacher: Forward | None = None) -> Outputs:
         """Return the relative error at each endpoint, and their sum as ``total``.
+
+        ``NAME_trivial`` is the error of predicting the mean. It can be far from 1, because the variances are estimated
+        from a few clips, and some clips move much more than others.
 
         Args:
             student: The teacher's copy with an RGB stem.
@@ -81,10 +87,14 @@ class StemDistillationObjective(TrainingObjective):
         with torch.no_grad():
             targets = teacher(batch[self.teacher_modality], endpoints)
 
-        errors = {}
+        errors = []
+        logged = {}
         for name, features in student(batch["rgb"], endpoints).items():
-            errors[name] = F.mse_loss(features.float(), targets[name].float()) / self.variances[name]
-        return {"total": torch.stack(list(errors.values())).sum()} | {name: x.detach() for name, x in errors.items()}
+            target = targets[name].float()
+            errors.append(F.mse_loss(features.float(), target) / self.variances[name])
+            logged[name] = errors[-1].detach()
+            logged[f"{name}_trivial"] = (target - self.means[name]).square().mean() / self.variances[name]
+        return {"total": torch.stack(errors).sum()} | logged
 
 
 build = StemDistillationObjective

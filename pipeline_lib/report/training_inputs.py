@@ -116,9 +116,12 @@ def stem_failure(report: Report, experiment: ReportedExperiment) -> str:
             log = phase.weights.with_name(TRAINING_LOG) if phase.weights else None
             if phase.objective["name"] != "stem_distillation" or log is None or not log.is_file():
                 continue
-            for name, errors in read_log(log).items():
-                if name in phase.objective["endpoints"]:
-                    final_errors.append(errors.tail(math.ceil(len(errors) / 10)).mean())
+            curves = read_log(log)
+            for name in phase.objective["endpoints"]:
+                if f"{name}_trivial" in curves:
+                    count = math.ceil(len(curves[name]) / 10)
+                    trivial_error = max(curves[f"{name}_trivial"].tail(count).mean(), 1e-6)
+                    final_errors.append(curves[name].tail(count).mean() / trivial_error)
 
     error = max(final_errors, default=0.0)
     if error < _MAX_STEM_ERROR:

@@ -82,6 +82,12 @@ def test_phase_one_changes_only_the_stem(name: str, options: dict, endpoints: li
     variance = target[endpoints[0]].var(correction=0).clamp(1e-6)
     expected = (features[endpoints[0]] - target[endpoints[0]]).square().mean() / variance
     torch.testing.assert_close(losses[endpoints[0]], expected)
+    # Other clips than those of the calibration have another variance.
+    faster = batch | {"flow": 5 * batch["flow"]}
+    deviations = teacher.forward_features(faster["flow"], endpoints)[endpoints[0]] - target[endpoints[0]].mean()
+    trivial = objective.losses(module, faster, TrainModule(teacher).eval())[f"{endpoints[0]}_trivial"]
+    torch.testing.assert_close(trivial, deviations.square().mean() / variance)
+
     losses["total"].backward()
     torch.optim.SGD(module.parameters(), lr=0.1).step()
     changed = {key for key, tensor in student.state_dict().items() if not torch.equal(tensor, before[key])}

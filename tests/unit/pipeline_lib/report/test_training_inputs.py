@@ -39,10 +39,15 @@ def test_a_students_cost_includes_both_phases_and_lists_teacher_and_flow_separat
     assert [count_videos(report, phase) for phase in phases] == [(0, 16), (4, 0)]
     assert training_inputs(report)["student"].method == "two-phase distillation"
 
-    # Only the end of phase 1 decides whether it has failed.
-    for final_error, has_failed in ((0.89, False), (1.16, True)):
-        entries = [
-            {"step": step, "Mixed_3b": error, "total": 5.0} for step, error in enumerate([3.0, 0.5, final_error])
-        ]
+    # Only the end of phase 1 decides whether it has failed, by a comparison with the mean on the same clips.
+    for final_error, trivial_error, has_failed in (
+        (0.89, 1, False),
+        (1.16, 1, True),
+        (1.16, 1.4, False),
+        (0.8, 0.8, True),
+    ):
+        entries = []
+        for step, error in enumerate([3.0, 0.5, final_error]):
+            entries.append({"step": step, "Mixed_3b": error, "Mixed_3b_trivial": trivial_error, "total": 5.0})
         layout.training_log("stem", 1, 0).write_text("\n".join(map(json.dumps, entries)))
         assert bool(stem_failure(report, experiment)) == has_failed
