@@ -496,10 +496,12 @@ def _export_clip_network(adapter: ClipAdapter, path: Path) -> dict[str, str]:
         static["height and width"] = f"the model takes clips of exactly {needs.side} × {needs.side} px"
         space = ()
 
+    # The dynamo exporter supports more operators than the tracer, but is far slower, and needs a fixed clip shape.
+    attempts = [(axes, False) for axes in dict.fromkeys([(0, *time, *space), (0, *time), (0, *space), (0,)])]
     problem = ""
-    for axes in dict.fromkeys([(0, *time, *space), (0, *time), (0, *space), (0,)]):
+    for axes, dynamo in [*attempts, ((0,), True)]:
         try:
-            _export_with_axes(adapter, axes, path)
+            _export_with_axes(adapter, axes, dynamo, path)
         except UserError as error:
             problem = str(error)
             continue
@@ -514,7 +516,7 @@ def _export_clip_network(adapter: ClipAdapter, path: Path) -> dict[str, str]:
     raise UserError(f"Cannot write {path.name}: {problem}. Skip it with --no-onnx, or onnx=False.")
 
 
-def _export_with_axes(adapter: ClipAdapter, axes: tuple[int, ...], path: Path) -> None:
+def _export_with_axes(adapter: ClipAdapter, axes: tuple[int, ...], dynamo: bool, path: Path) -> None:
     """Export a network with these dynamic axes, and verify it at three input shapes."""
     import onnx
 
@@ -531,13 +533,12 @@ def _export_with_axes(adapter: ClipAdapter, axes: tuple[int, ...], path: Path) -
         clips.append(torch.rand(shape, generator=generator) * 2 - 1)
 
     options: dict[str, Any]
-    if axes == (0,):
-        # The dynamo exporter specializes on shape-dependent control flow, which is fine for a fixed clip shape.
+    if dynamo:
         options = {"dynamic_shapes": {"clip_BCTHW": {0: torch.export.Dim("batch")}}}
     else:
         dynamic_axes = {"clip": {axis: _AXES[axis] for axis in axes}, "logits": {0: "batch"}}
         options = {"dynamic_axes": dynamic_axes, "dynamo": False, "opset_version": 17}
-    network = adapter.model if options.get("dynamo", True) else traceable(adapter.model)
+    network = adapter.model if dynamo else traceable(adapter.model)
     options |= {"input_names": ["clip"], "output_names": ["logits"], "external_data": False, "verbose": False}
 
     with _exporting(), tempfile.TemporaryDirectory() as folder:

@@ -85,7 +85,8 @@ class FisherVector(nn.Module):
 
     def blocks(self, cells: Tensor) -> Blocks:
         """Return the half of a clip's overlapping blocks that move most."""
-        steps = ((cells[..., 0::2, :, :, :] + cells[..., 1::2, :, :, :]) / 2).movedim(-3, -1).contiguous()
+        steps = (cells[..., 0::2, :, :, :] + cells[..., 1::2, :, :, :]) / 2
+        steps = steps.transpose(-3, -2).transpose(-2, -1).contiguous()
         length = steps.shape[-4] - self.duration + 1
         height = steps.shape[-3] - self.side + 1
         width = steps.shape[-2] - self.side + 1
