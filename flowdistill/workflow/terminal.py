@@ -1,6 +1,7 @@
 """Run Snakemake with a progress bar for each job and a time estimate for the whole invocation."""
 
 import os
+import re
 import shlex
 import shutil
 import signal
@@ -64,7 +65,8 @@ def check_snakemake_options(words: Sequence[str], command: str, own_options: Seq
         command: The command of ``flowdistill`` that has received them.
         own_options: That command's other options, which the message may suggest.
     """
-    if not words:
+    # Building Snakemake's parser takes seconds, which the most common option is not worth.
+    if re.fullmatch(r"(--cores (all|\d+))?", " ".join(words)):
         return
     from snakemake.cli import get_argument_parser
     from snakemake.exceptions import CliException

@@ -1,12 +1,12 @@
 """Write a synthetic dataset: H.264 videos, their annotations and a completion marker."""
 
 import struct
-import subprocess
 from concurrent.futures import ThreadPoolExecutor
 from itertools import starmap
 from pathlib import Path
 from typing import Any
 
+import av
 import cv2
 import numpy as np
 import numpy.typing as npt
@@ -21,16 +21,14 @@ from pipeline_lib.config.data import SyntheticConfig
 from pipeline_lib.synthetic import dead_leaves
 from pipeline_lib.synthetic.videos import HEADER, SUBSETS, keyframe_rows, render, sample_scene
 from pipeline_lib.utils.errors import UserError
-from pipeline_lib.video.ffmpeg import ffmpeg_executable, ffmpeg_version
 
 MODULES = ("pipeline_lib.synthetic.stage",)
 """The modules in this stage's fingerprint."""
 
 # One thread and no version strings, so that the bytes depend only on the frames and the encoder.
-_ENCODE = (
-    *("-an", "-c:v", "libx264", "-preset", "veryfast", "-pix_fmt", "yuv420p", "-threads", "1"),
-    *("-map_metadata", "-1", "-fflags", "+bitexact", "-flags:v", "+bitexact", "-movflags", "+faststart", "-f", "mp4"),
-)
+# With its macroblock tree, x264 does not give the same bytes when one process encodes several small videos.
+_ENCODER_OPTIONS = {"preset": "veryfast", "threads": "1", "mbtree": "0", "flags": "+bitexact"}
+_CONTAINER_OPTIONS = {"fflags": "+bitexact", "movflags": "+faststart"}
 
 
 def _turn_display(video: bytes) -> bytes:
@@ -55,20 +53,15 @@ def encode(frames: npt.NDArray[np.uint8], fps: int, rotated: bool, path: Path, c
     if rotated:
         frames = np.rot90(frames, axes=(1, 2))
     height, width = frames.shape[1:3]
-    command = [ffmpeg_executable(), "-nostdin", "-v", "error", "-y", "-f", "rawvideo", "-pix_fmt", "rgb24"]
-    command += ["-video_size", f"{width}x{height}", "-framerate", str(fps), "-i", "pipe:0", *_ENCODE, "-crf", str(crf)]
 
     with atomic_path(path) as temporary:
-        command.append(f"file:{temporary}")
-        result = subprocess.run(command, input=frames.tobytes(), capture_output=True, check=False)
-        if result.returncode != 0:
-            # If the disk is full, this raises an error that says so.
-            temporary.write_bytes(frames.tobytes())
-            raise UserError(
-                f"ffmpeg could not encode {path}: {result.stderr.decode(errors='replace').strip()}. The synthetic "
-                "dataset needs an ffmpeg with libx264, such as that of imageio-ffmpeg. If the environment variable "
-                "IMAGEIO_FFMPEG_EXE names another, remove it."
-            )
+        # Starting ffmpeg would take several times as long as encoding so small a video.
+        with av.open(f"file:{temporary}", "w", "mp4", container_options=_CONTAINER_OPTIONS) as container:
+            options = _ENCODER_OPTIONS | {"crf": str(crf)}
+            stream = container.add_stream("libx264", fps, options, width=width, height=height)
+            for frame in frames:
+                container.mux(stream.encode(av.VideoFrame.from_ndarray(np.ascontiguousarray(frame), "rgb24")))
+            container.mux(stream.encode())
         if rotated:
             temporary.write_bytes(_turn_display(temporary.read_bytes()))
 
@@ -111,7 +104,7 @@ def generate(name: str, synthetic: SyntheticConfig, output: Path, num_threads: i
         return keyframe_rows(scene, path, generator)
 
     with Stage("generate", MODULES, output / SYNTHETIC, lists.values()) as stage:
-        versions = {"ffmpeg": ffmpeg_version()} | distribution_versions(["numpy", "opencv-contrib-python-headless"])
+        versions = distribution_versions(["av", "numpy", "opencv-contrib-python-headless"])
         if stage.reuse(synthetic.model_dump(mode="json"), {}, versions):
             content = read_checked_json(output / SYNTHETIC)
             if all((output / path).is_file() for path in content["files"]):

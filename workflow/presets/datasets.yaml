@@ -5,6 +5,7 @@ datasets:
     format: synthetic
     synthetic: {family: motions, num_train: 200, num_validation: 120, num_frames: 12, short_side: 48, misleading_fraction: 1.0, seed: 1}
     horizontal_flip: forbidden
+    probe: headers
     num_shards: 2
   # These classes differ only in their motion. Flipping a clip horizontally changes its class.
   synthetic:

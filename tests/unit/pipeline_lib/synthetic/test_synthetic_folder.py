@@ -135,11 +135,7 @@ def test_a_folder_with_user_videos_is_not_modified(tmp_path: Path) -> None:
     assert mine.read_bytes() == b"mine" and len(list(tmp_path.rglob("*"))) == 4
 
 
-def test_an_encoder_failure_is_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    broken = tmp_path / "ffmpeg"
-    broken.write_text("#!/bin/sh\necho Unknown encoder libx264 >&2\nexit 1\n")
-    broken.chmod(0o755)
-    monkeypatch.setattr("pipeline_lib.synthetic.stage.ffmpeg_executable", lambda: broken)
-    with pytest.raises(UserError, match=r"Unknown encoder libx264.*libx264"):
-        encode(np.zeros((2, 32, 32, 3), np.uint8), 25, False, tmp_path / "video.mp4")
-    assert [path.name for path in tmp_path.iterdir()] == ["ffmpeg"]
+def test_an_encoder_failure_leaves_no_file(tmp_path: Path) -> None:
+    with pytest.raises(av.FFmpegError):
+        encode(np.zeros((2, 31, 31, 3), np.uint8), 25, False, tmp_path / "video.mp4")
+    assert not list(tmp_path.iterdir())
