@@ -294,6 +294,11 @@ class _Template:
         key = "motion_overrides" if "overrides" in self.changes else "overrides"
         return self._parsed(Recipe, values, "distillations", self.dataset, key)
 
+    @property
+    def data_overrides(self) -> dict[str, Any]:
+        """The settings that depend on the data alone, and so also apply to the networks with recipes of their own."""
+        return {"class_balanced": self.recipe.class_balanced, "sampling": {"flip": self.recipe.sampling.flip}}
+
     @cached_property
     def frame_format(self) -> str:
         if self.settings.frame_format is not None:
@@ -368,16 +373,16 @@ class _Template:
         if self.preset.stem is not None and self.model.name == self.preset.model.name:
             if settings.motion_overrides:
                 raise self._error("motion_overrides", f"all networks are {self.model.name}, so use `overrides`.")
-            experiments = self._motion_experiments("teacher") | self._encoder_experiments(self.recipe)
+            experiments = self._motion_experiments("teacher") | self._encoder_experiments()
         else:
             # Two-phase distillation has failed on a pretrained ResNet, so it is used only where it is known to work.
             changes: dict[str, Any] = dict.fromkeys(("model", "init_from", "frame_format", "motion"))
             changes["preset"] = SMALL
-            changes["overrides"] = settings.motion_overrides
+            changes["overrides"] = merged(self.data_overrides, settings.motion_overrides)
             changes["protocols"] = settings.protocols or self.preset.protocols
             small = replace(self, changes=changes)
             experiments = {"motion_teacher": small._teacher()} | small._motion_experiments("motion_teacher")
-            experiments |= small._encoder_experiments(self.recipe)
+            experiments |= small._encoder_experiments()
 
         # The validation videos are free to choose the weights only if the models are compared on other videos.
         dataset = _whole_dataset(self.dataset, self.sources.values["datasets"])
@@ -421,17 +426,16 @@ class _Template:
         undistilled["description"] = "Motion network, trained without flow"
         return {"stem": stem, "two_phase": two_phase, "undistilled": undistilled}
 
-    def _encoder_experiments(self, baseline: Recipe) -> dict[str, dict[str, Any]]:
+    def _encoder_experiments(self) -> dict[str, dict[str, Any]]:
         """Return the classifier on the pretrained motion encoder, and its control on an untrained one."""
         encoder = self._training("finetune", PresetTraining())
         encoder["description"] = "Pretrained motion encoder"
         encoder["model"] = {"name": "motion_fisher"}
         encoder["init_from"] = RANDOM
         encoder["objective"]["freeze_backbone"] = True
-        # A linear classifier needs its own schedule, so it shares only the settings that describe the data.
         encoder["recipe"] = "motion_fisher"
-        sampling = {"flip": baseline.sampling.flip, "frame_offset": self.recipe.sampling.frame_offset}
-        encoder["overrides"] = {"class_balanced": baseline.class_balanced, "sampling": sampling}
+        pairs = {"sampling": {"frame_offset": self.recipe.sampling.frame_offset}}
+        encoder["overrides"] = merged(self.data_overrides, pairs)
         if not self.settings.controls:
             return {"encoder": encoder}
 

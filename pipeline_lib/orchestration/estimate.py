@@ -316,7 +316,8 @@ def _gmacs(replicate: Replicate) -> float:
     image_model = replicate.objective.frame_network
     gmacs = 0.0 if image_model is None else _count_gmacs(image_model.model_dump_json(), 1, sampling.crop, 3)
     for modality in streams(replicate.trained.modality):
-        gmacs += _count_gmacs(model, sampling.num_frames, sampling.crop, 2 if modality == "flow" else 3)
+        num_frames = sampling.num_frames * (2 if modality == "rgb" and sampling.frame_offset else 1)
+        gmacs += _count_gmacs(model, num_frames, sampling.crop, 2 if modality == "flow" else 3)
     return gmacs
 
 
@@ -397,7 +398,7 @@ def _evaluation(plan: Plan, replicate: Replicate, num_replicates: int, speeds: S
                 stride *= _stored_fps(plan, replicate.dataset, experiment.frame_format) / sampling.fps
             clips = whole_length(protocol, sampling.num_frames, stride, frames) / sampling.num_frames
         else:
-            clips = protocol.num_clips
+            clips = 1 if sampling.center_pairs else protocol.num_clips
         gmacs += _gmacs(replicate) * clips * protocol.num_crops * area * videos
     stage = StageCost(
         "evaluation", replicate.experiment, num_replicates * len(evaluations), rule="evaluate_run", basis=basis

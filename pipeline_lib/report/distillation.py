@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from functools import cached_property
 
 from pipeline_lib.artifacts.checksums import read_checked_json
-from pipeline_lib.config.distillations import DEFAULT_MODEL, SWEPT_KEY
+from pipeline_lib.config.distillations import DEFAULT_MODEL, ENSEMBLES, SWEPT_KEY
 from pipeline_lib.config.experiments import member_name
 from pipeline_lib.manifest.summarize import SPLIT_CHECKS, one_line
 from pipeline_lib.metrics.intervals import MIN_REPLICATES, Difference
@@ -21,7 +21,7 @@ from pipeline_lib.utils.text import text_table
 SCREEN_WIDTH = 100
 _FEW_GROUPS = 5
 """With fewer groups, an interval is very wide, or says nothing about other groups."""
-_MIN_NOTABLE_WEIGHT = 0.2
+_MIN_NOTABLE_WEIGHT = 0.1
 """Below this weight, a member hardly changes the student's predictions."""
 
 
@@ -197,15 +197,19 @@ class DistillationSummary:
         if failure:
             yield failure
 
+        members = ENSEMBLES[DEFAULT_MODEL]
         weights = self.student.replicates[0].metrics.get("weights")
         if weights and min(weights) < _MIN_NOTABLE_WEIGHT:
-            yield f"The validation videos gave the baseline {weights[0]:.0%} of the student's weight."
-        for member in ("baseline", "two_phase"):
-            if not weights and _direction(self._comparison(self.student, member)) < 0:
-                yield (
-                    f"The student is less accurate than its member {member}. Their weights are fitted only if the "
-                    "dataset lists a `test` subset."
-                )
+            roles = {experiment: role for role, experiment in self.report.spec.models.items()}
+            names = [roles.get(member, member) for member in self.student.experiment.members]
+            shares = ", ".join(f"{name} {weight:.0%}" for name, weight in zip(names, weights, strict=True))
+            yield f"The validation videos chose these weights: {shares}."
+        better = [member for member in members if _direction(self._comparison(self.student, member)) < 0]
+        if better and not weights:
+            yield (
+                f"The student is less accurate than {' or '.join(better)} alone. The weights of its members are fitted "
+                "only if the dataset lists a `test` subset."
+            )
 
         inputs = training_inputs(self.report)
         motion, baseline = (inputs.get(self.report.spec.models[name]) for name in ("two_phase", "baseline"))

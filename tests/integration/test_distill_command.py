@@ -61,7 +61,7 @@ def test_a_table_gives_a_student_that_is_deployed_moved_and_updated(folder: Path
         folder, "clips.csv", "-o", "run", "--epochs", "30", "--set", "datasets.mine.num_shards=1", "--device", "cpu"
     )
     first = weights_files(folder)
-    assert set(first) == {"teacher", "baseline", "d3d_distill_weight_1", "stem", "two_phase"}
+    assert set(first) == {"teacher", "baseline", "d3d_distill_weight_1", "stem", "two_phase", "encoder"}
     assert {path.name for path in folder.iterdir()} == {"clips", "clips.csv", "run"}
     assert "2 test" in text and (folder / "run/output/report/distill_mine.html").is_file()
     screen = text[text.rindex("Motion distillation") :].splitlines()
@@ -91,7 +91,8 @@ def test_a_table_gives_a_student_that_is_deployed_moved_and_updated(folder: Path
     # The earlier options still apply, so only the new rows are trained.
     assert "d3d_10" in distill(elsewhere, "run", "--distill-weight", "1,10", "--controls")
     second = weights_files(elsewhere)
-    assert first.items() < second.items() and set(second) - set(first) == {"d3d_distill_weight_10", "undistilled"}
+    assert first.items() < second.items()
+    assert set(second) - set(first) == {"d3d_distill_weight_10", "undistilled", "untrained_encoder"}
 
     flowdistill(elsewhere, "results", "run", "-o", "results.csv")
     assert pd.read_csv(elsewhere / "results.csv", index_col="name").loc["student", "ms_per_video"] > 0

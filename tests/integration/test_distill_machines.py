@@ -78,7 +78,7 @@ def test_the_gpu_preset_fits_on_a_small_gpu(major: int, gib: int, precision: str
 
     # `trial=true` would also shrink the batches.
     settings = ["--set", "distillations.mine.overrides.steps=2", "--set", "datasets.mine.num_shards=1"]
-    settings += ["--set", "distillations.mine.motion_overrides.steps=3"]
+    settings += ["--set", "distillations.mine.motion_overrides.steps=3", "--set", "recipes.motion_fisher.min_steps=0"]
     command = [python, "-m", "flowdistill", "distill", "clips", "-o", "run", "--init-from", "random", *settings]
     done = subprocess.run(command, cwd=folder, env=variables, capture_output=True, text=True, check=False)
     text = done.stdout + done.stderr

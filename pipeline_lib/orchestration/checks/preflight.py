@@ -42,7 +42,8 @@ from pipeline_lib.video.content import read_shard_list
 from pipeline_lib.video.flow_folders import check_recorded_flow
 
 # The smallest clips in the papers are those of R(2+1)D: 8 frames of 112×112 pixels, cropped from 128×171.
-_PAPER_CLIP_PIXELS = 8 * 112**2
+_PAPER_CROP = 112
+_PAPER_CLIP_PIXELS = 8 * _PAPER_CROP**2
 _PAPER_SHORT_SIDE = 128
 # R(2+1)D-18 trains on this many pixels in about 8 hours on two cores. Below it, the estimate is not worth its seconds.
 _LONG_TRAINING_PIXELS = 1e9
@@ -103,7 +104,7 @@ class Preflight:
 
     def has_large_trainings(self) -> bool:
         """Return whether a pending training has clips of the papers' size."""
-        return any(_clip_pixels(replicate) >= _PAPER_CLIP_PIXELS for replicate in self._trainings())
+        return any(map(_has_large_clips, self._trainings()))
 
     def warn_about_missing_weights(self) -> None:
         """Warn about the initial weights that ``fetch_weights`` will not be able to download."""
@@ -224,7 +225,7 @@ class Preflight:
 
     def _check_gpus(self, names: Sequence[str], jobs: Sequence[_NetworkJob]) -> None:
         """Raise ``UserError`` if jobs would fail on the GPU, or if paper-scale jobs would leave it unused."""
-        large_jobs = [job.replicate.experiment for job in jobs if _clip_pixels(job.replicate) >= _PAPER_CLIP_PIXELS]
+        large_jobs = [job.replicate.experiment for job in jobs if _has_large_clips(job.replicate)]
         flow_jobs = [name for name in names if self.reruns.rule(name) in ("extract_motion", "extract_motion_later")]
         for name in flow_jobs:
             if self.config.frame_formats[name.split("/")[2]].short_side >= _PAPER_SHORT_SIDE:
@@ -504,6 +505,10 @@ class Preflight:
 def _clip_pixels(replicate: Replicate) -> int:
     sampling = replicate.recipe.sampling
     return sampling.num_frames * sampling.crop**2
+
+
+def _has_large_clips(replicate: Replicate) -> bool:
+    return replicate.recipe.sampling.crop >= _PAPER_CROP and _clip_pixels(replicate) >= _PAPER_CLIP_PIXELS
 
 
 def _num_videos(summary: ManifestSummary, split: int, subsets: Sequence[str]) -> int:

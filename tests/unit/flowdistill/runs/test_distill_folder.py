@@ -36,7 +36,7 @@ def test_short_names_lead_to_the_planned_experiments_in_a_moved_folder(folder: D
     def replicate(name: str):
         return plan.replicate(DistillFolder.find(moved / name).experiment())
 
-    assert replicate("").members == [replicate("baseline"), replicate("two_phase")]
+    assert replicate("").members == [replicate("baseline"), replicate("two_phase"), replicate("encoder")]
     assert [replicate(name).objective.distill_weight for name in ("d3d", "d3d_10")] == [0.5, 10]
     assert DistillFolder.find(moved / "flow").target() == "distill_mine/flow"
     assert DistillFolder.find(moved / "distill.yaml") is None

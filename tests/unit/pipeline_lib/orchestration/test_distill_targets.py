@@ -40,7 +40,7 @@ def identities(plan: Plan) -> dict[str, Any]:
 
 def test_a_dataset_needs_no_settings_to_get_the_papers_comparison(plan_with):
     plan = plan_with(hardware={"device": "cpu"}, datasets={"mine": {"num_splits": 3}})
-    _, baseline, _, student, teacher, ensemble = map(plan.replicate, plan.experiments_of(TARGET))
+    _, baseline, _, _, student, teacher, ensemble = map(plan.replicate, plan.experiments_of(TARGET))
 
     assert (teacher.trained.modality, baseline.trained.modality, student.trained.modality) == ("flow", "rgb", "rgb")
     assert student.teacher == teacher and baseline.teacher is None
@@ -72,10 +72,12 @@ def test_the_students_get_as_many_steps_as_the_baseline(plan_with, preset, overr
 def test_the_control_is_the_default_student_without_flow_and_with_all_its_steps(plan_with, settings):
     plan = plan_with(settings | {"controls": True, "overrides": {"epochs": 40}})
     student, control = (plan.replicate(f"{TARGET}_{role}") for role in ("student", "control"))
-    assert [member.trained.modality for member in student.members] == ["rgb", "rgb"]
+    assert [member.trained.modality for member in student.members] == 3 * ["rgb"]
     assert student.members[1].model.name == "motion_net_small"
     for ours, theirs in zip(student.members, control.members, strict=True):
-        assert (ours.model, ours.recipe.sampling) == (theirs.model, theirs.recipe.sampling)
+        assert ours.model.name == theirs.model.name and ours.recipe.sampling == theirs.recipe.sampling
+        assert ours.model.options | {"pretrained": False} == {"pretrained": False} | theirs.model.options
+    assert student.members[2].model.parsed_options.pretrained
 
     trainings = [with_sources(model.members) for model in (student, control)]
     assert [any(training.reads_motion for training in chain) for chain in trainings] == [True, False]
@@ -83,10 +85,19 @@ def test_the_control_is_the_default_student_without_flow_and_with_all_its_steps(
     assert totals[0] == pytest.approx(totals[1], abs=2)
 
 
+@pytest.mark.parametrize("preset", ["small", "gpu"])
+def test_the_settings_that_describe_the_data_reach_every_member_of_the_student(plan_with, preset):
+    overrides = {"class_balanced": True, "sampling": {"flip": False}}
+    plan = plan_with({"preset": preset, "overrides": overrides, "objective": {"label_smoothing": 0.3}})
+    for member in plan.replicate(f"{TARGET}_student").members:
+        assert member.recipe.class_balanced and not member.recipe.sampling.flip
+        assert member.objective.label_smoothing == 0.3
+
+
 def test_further_rows_and_seeds_change_none_of_the_existing_trainings(plan_with):
     before = identities(plan_with({"preset": "small"}))
     after = identities(plan_with({"preset": "small", "distill_weight": [10, 1], "seeds": [0, 1], "controls": True}))
-    assert len(after) == 10 and before.items() <= after.items()
+    assert len(after) == 12 and before.items() <= after.items()
 
 
 @pytest.mark.parametrize("preset", ["small", "gpu"])
@@ -108,7 +119,7 @@ def test_every_model_can_be_compared_on_the_test_subset(plan_with):
     plan = plan_with({"preset": "small", "subset": "test"})
     replicates = plan.replicates(*plan.experiments_of(TARGET))
     protocols = [plan.configuration.protocols[name] for replicate in replicates for name in replicate.entry.protocols]
-    assert [protocol.subset for protocol in protocols] == 6 * ["test"]
+    assert [protocol.subset for protocol in protocols] == 7 * ["test"]
 
 
 def test_the_gpu_preset_starts_both_streams_from_kinetics(plan_with):
