@@ -23,8 +23,8 @@ import pandas as pd
 import torch
 from accuracy import DATASETS, MEDIA, listings, run_fit
 from common import log, machine, markdown_table, read_results, update_page
-from student import paired_difference, pooled_test_videos
 from reference_encoders import FEATURES, ReferenceEncoder, mirrored_cells, weights_path
+from student import paired_difference, pooled_test_videos
 
 from flowdistill.encoders.base import limited_threads
 from flowdistill.encoders.store import FeatureStore

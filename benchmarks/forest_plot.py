@@ -1,4 +1,4 @@
-"""Draw the figure at the top of docs/results.md, from the records of d3d_datasets.py and encoders.py.
+"""Draw the figure at the top of docs/results.md, from the records of student.py and encoders.py.
 
 python benchmarks/forest_plot.py [--media FOLDER]
 """
@@ -7,11 +7,10 @@ import argparse
 from collections.abc import Mapping
 from pathlib import Path
 
-import d3d_datasets
 import encoders
 import numpy as np
+import student
 from accuracy import DATASETS, MEDIA
-from common import read_results
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
@@ -52,18 +51,17 @@ def main() -> None:
     parser.add_argument("--media", type=Path, default=MEDIA, help="The folder of the eight datasets.")
     media = parser.parse_args().media.resolve()
 
-    records = read_results(d3d_datasets.RESULTS)
-    outcomes = {dataset: d3d_datasets.outcomes_of(media, dataset, records) for dataset in DATASETS}
+    rows = student.table_rows(media, "small")
     students = {}
-    for model in d3d_datasets.STUDENTS:
-        students[f"{d3d_datasets.MODELS[model]} − baseline"] = d3d_datasets.gains_of(outcomes, model)
+    for other in ("two_stream", "control"):
+        students[f"student − {other}"] = {name: student.student_lead(rows[name], other) for name in (*DATASETS, "mean")}
 
     outcomes = encoders.read_outcomes(media)
     distilled = {
         "RGB + distilled − two-stream": encoders.leads_of(outcomes, "appearance+motion", "appearance+flow"),
         "Distilled − its flow teacher": encoders.leads_of(outcomes, "motion", "flow"),
     }
-    save_figure(OUTPUT, plot({"Students trained from scratch": students, "The distilled encoder of fit": distilled}))
+    save_figure(OUTPUT, plot({"The default student of distill": students, "The distilled encoder of fit": distilled}))
 
 
 if __name__ == "__main__":
