@@ -6,7 +6,6 @@ from pathlib import Path
 
 import pytest
 
-from flowdistill.runs.spec import MOTION_WEIGHTS
 from pipeline_lib.artifacts import fingerprint
 from pipeline_lib.artifacts.fingerprint import code_identity, package_hashes, read_lock, source_hashes
 from pipeline_lib.utils.errors import UserError
@@ -209,9 +208,8 @@ def test_every_non_python_file_in_the_package_is_a_declared_data_file() -> None:
     }
     # py.typed is a marker for type checkers, and no code reads it.
     others = {path for path in folder.rglob("*.*") if path.is_file() and path.suffix not in (".py", ".typed", ".lock")}
-    # The review page computes no results. The motion encoder's weights are hashed as an input of the jobs that use
-    # them.
-    actual = {path for path in others if path.parent.name not in ("__pycache__", "static")} - {MOTION_WEIGHTS}
+    # The review page computes no results.
+    actual = {path for path in others if path.parent.name not in ("__pycache__", "static")}
     assert actual == named and actual
 
 

@@ -153,7 +153,8 @@ def test_predicting_the_teachers_mean_gives_a_relative_error_of_one():
     objective = objective_of(StemDistillation(endpoints=["stem", "block"]))
     objective.calibrate(model, [{"flow": clip} for clip in flow.split(1)])
     losses = objective.losses(model, {"flow": flow, "rgb": flow.mean().expand_as(flow)}, model)
-    assert {name: loss.item() for name, loss in losses.items()} == pytest.approx({"stem": 1, "block": 1, "total": 2})
+    expected = {"stem": 1, "block": 1, "stem_trivial": 1, "block_trivial": 1, "total": 2}
+    assert {name: loss.item() for name, loss in losses.items()} == pytest.approx(expected)
 
 
 def test_the_encoder_regresses_histograms_of_the_uncompressed_flow_from_a_degraded_clip():
