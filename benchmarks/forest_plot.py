@@ -29,6 +29,8 @@ def draw_panel(axes: Axes, title: str, comparisons: Comparisons) -> None:
         rows = np.arange(len(differences)) + offset
         axes.errorbar(means, rows, xerr=[means - lows, highs - means], fmt="o", color=color, label=label)
         axes.set_yticks(range(len(differences)), list(differences))
+    # A dataset with two or three groups can have an interval that would flatten all others.
+    axes.set_xlim(*np.clip(axes.get_xlim(), -40, 40))
     axes.axvline(0, color="gray", linewidth=1)
     axes.axhline(len(DATASETS) - 0.5, color="lightgray", linewidth=1)
     axes.set(title=title, xlabel="Difference in top-1 accuracy, in points (95% CI)")

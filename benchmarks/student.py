@@ -269,7 +269,8 @@ def results_tables(rows: Mapping[str, Sequence[pd.DataFrame]]) -> str:
         cells = [label]
         for other in others:
             lead = student_lead(datasets, other)
-            cells.append(f"{signed(100 * lead.mean)} ({signed(100 * lead.low)} to {signed(100 * lead.high)})")
+            interval = f"{signed(100 * lead.low)} to {signed(100 * lead.high)}"
+            cells.append(f"{signed(100 * lead.mean)} ({'too few groups' if np.isinf(lead.video_margin) else interval})")
         leads.append(cells)
     return f"{markdown_table(['top-1', *models], accuracies)}\n\n{markdown_table(['student minus', *others], leads)}"
 

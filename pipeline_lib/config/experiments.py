@@ -1,6 +1,7 @@
 """Configuration of experiments, ensembles, targets and evaluation protocols."""
 
 import re
+from collections.abc import Mapping
 from copy import deepcopy
 from typing import Annotated, Any, Literal
 
@@ -100,10 +101,18 @@ class Experiment(Section):
     """Fraction of each class's training videos to use (low-shot learning). All runs use the same videos."""
     protocols: list[str] = ["ten_clips"]
     """Evaluation protocols. Empty for pretraining without a classifier."""
+    views: str | None = None
+    """A protocol whose clips and crops replace those of every protocol. This lets a member of an ensemble keep the
+    views that suit it."""
     retrieval: str | None = None
     """Protocol used to embed videos for nearest-neighbor retrieval (R@1, 5, 10) and k-NN. Null disables both."""
     features: list[str] = []
     """Layers whose pooled features are saved for every evaluated video and plotted with t-SNE in the report."""
+
+    def protocol(self, name: str, protocols: "Mapping[str, EvalConfig]") -> "EvalConfig":
+        """Look up a protocol in ``protocols``, and apply ``views`` to it."""
+        keys = {"num_clips", "num_crops", "num_frames", "min_frames", "max_frames", "crop"}
+        return protocols[name].model_copy(update=protocols[self.views or name].model_dump(include=keys))
 
     @property
     def networks(self) -> dict[str, ModelConfig]:

@@ -31,7 +31,6 @@ SAMPLING_KEYS = {
     "fps",
     "spacing",
     "frame_offset",
-    "center_pairs",
     "interpolate",
     "pad_mode",
     "crop",

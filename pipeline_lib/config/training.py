@@ -179,9 +179,6 @@ class SamplingConfig(Section):
     frame_offset: PositiveInt | None = None
     """With ``segments``: pair each frame with the one this many frames later, as flow does. An RGB clip then has
     2 · ``num_frames`` frames, and the clips of an evaluation differ in their position within the segments."""
-    center_pairs: bool = Field(default=False, exclude_if=lambda center_pairs: not center_pairs)
-    """With ``frame_offset``: evaluate only the pairs at the centers of the segments, whatever the protocol's
-    ``num_clips``. This saves time if one clip already covers the video densely."""
     interpolate: bool = Field(default=False, exclude_if=lambda interpolate: not interpolate)
     """Where ``stride`` or ``frame_offset`` falls between two stored RGB frames, blend them linearly instead of taking
     the nearest. Motion then has the same speed at every frame rate."""
@@ -231,8 +228,6 @@ class SamplingConfig(Section):
                 raise ValueError(f"{name}: needs random sampling, but augmentation `none` takes the center; remove one")
         if self.frame_offset is not None and self.spacing != "segments":
             raise ValueError("frame_offset: frame pairs need `spacing: segments`")
-        if self.center_pairs and self.frame_offset is None:
-            raise ValueError("center_pairs: this applies only to frame pairs; set frame_offset too")
         return self
 
 

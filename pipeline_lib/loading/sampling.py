@@ -534,8 +534,8 @@ def video_requests(protocol: EvalConfig, sampling: SamplingConfig, video: Stored
         length = whole_length(protocol, num_frames, stride, video.num_frames)
         clips = [replace(request, stride=stride, num_frames=length)]
     elif sampling.spacing == "segments":
-        # Clips of pairs can be spread over the segments. Other clips are identical, as in PySlowFast's ssv2.py.
-        is_spread = frame_offset and not sampling.center_pairs
+        # Several clips of pairs are spread over the segments. Other clips take the centers, as in PySlowFast's ssv2.py.
+        is_spread = frame_offset and protocol.num_clips > 1
         clips = []
         for clip in range(protocol.num_clips):
             shift = np.full(num_frames, (clip + 0.5) / protocol.num_clips) if is_spread else None

@@ -296,8 +296,12 @@ class _Template:
 
     @property
     def data_overrides(self) -> dict[str, Any]:
-        """The settings that depend on the data alone, and so also apply to the networks with recipes of their own."""
-        return {"class_balanced": self.recipe.class_balanced, "sampling": {"flip": self.recipe.sampling.flip}}
+        """The user's overrides that describe the data, and so also apply to networks with recipes of their own."""
+        given = self.settings.overrides
+        overrides = {key: value for key, value in given.items() if key == "class_balanced"}
+        if "sampling.flip" in flatten(given):
+            overrides["sampling"] = {"flip": given["sampling"]["flip"]}
+        return overrides
 
     @cached_property
     def frame_format(self) -> str:
@@ -382,6 +386,8 @@ class _Template:
             changes["protocols"] = settings.protocols or self.preset.protocols
             small = replace(self, changes=changes)
             experiments = {"motion_teacher": small._teacher()} | small._motion_experiments("motion_teacher")
+            for experiment in experiments.values():
+                experiment["views"] = small.preset.protocols[0]
             experiments |= small._encoder_experiments()
 
         # The validation videos are free to choose the weights only if the models are compared on other videos.
@@ -434,13 +440,15 @@ class _Template:
         encoder["init_from"] = RANDOM
         encoder["objective"]["freeze_backbone"] = True
         encoder["recipe"] = "motion_fisher"
-        pairs = {"sampling": {"frame_offset": self.recipe.sampling.frame_offset}}
-        encoder["overrides"] = merged(self.data_overrides, pairs)
+        encoder["overrides"] = self.data_overrides
+        # Its 16 pairs already cover the whole video and the whole frame.
+        encoder["views"] = "one_clip"
         if not self.settings.controls:
             return {"encoder": encoder}
 
+        # The control has to follow any change that the user makes to the training of its counterpart.
         changes = {"description": "Untrained motion encoder", "model": {"options": {"pretrained": False}}}
-        return {"encoder": encoder, "untrained_encoder": merged(encoder, changes)}
+        return {"encoder": encoder, "untrained_encoder": {"extends": self._name("encoder")} | changes}
 
     def _add_defaults(self, section: str, name: str, defaults: dict[str, Any]) -> None:
         """Add an entry below the values that the user has given it, which keep their origins."""

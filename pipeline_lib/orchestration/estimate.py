@@ -384,7 +384,7 @@ def _evaluation(plan: Plan, replicate: Replicate, num_replicates: int, speeds: S
     if experiment.retrieval is not None:
         evaluations.append((experiment.retrieval, size.videos))
     for name, videos in evaluations:
-        protocol = plan.configuration.protocols[name]
+        protocol = replicate.protocol(name)
         area = ((protocol.crop or sampling.crop) / sampling.crop) ** 2
         if replicate.objective.needs_keyframes:
             clips = size.keyframes if protocol.num_clips == "all_frames" else min(size.keyframes, protocol.num_clips)
@@ -398,7 +398,7 @@ def _evaluation(plan: Plan, replicate: Replicate, num_replicates: int, speeds: S
                 stride *= _stored_fps(plan, replicate.dataset, experiment.frame_format) / sampling.fps
             clips = whole_length(protocol, sampling.num_frames, stride, frames) / sampling.num_frames
         else:
-            clips = 1 if sampling.center_pairs else protocol.num_clips
+            clips = protocol.num_clips
         gmacs += _gmacs(replicate) * clips * protocol.num_crops * area * videos
     stage = StageCost(
         "evaluation", replicate.experiment, num_replicates * len(evaluations), rule="evaluate_run", basis=basis

@@ -16,6 +16,7 @@ from pipeline_lib.config.experiments import (
     IMPORTED,
     RANDOM,
     Ensemble,
+    EvalConfig,
     Experiment,
     is_checkpoint_file,
     member_name,
@@ -375,8 +376,12 @@ class Replicate:
             init_from=self.first_weights,
             flow_init_from=experiment.flow_init_from and self._weights_name(experiment.flow_init_from),
             hardware=self.configuration.hardware,
-            protocol=self.configuration.protocols[experiment.protocols[0]] if experiment.protocols else None,
+            protocol=self.protocol(experiment.protocols[0]) if experiment.protocols else None,
         )
+
+    def protocol(self, name: str) -> EvalConfig:
+        """Return the settings with which this network is evaluated under a protocol."""
+        return self.trained.protocol(name, self.configuration.protocols)
 
     def evaluation(self, protocol: str) -> EvaluationSpec:
         """Return the spec for evaluation and retrieval."""
@@ -388,7 +393,7 @@ class Replicate:
             task=self.task,
             training=training,
             protocol_name=protocol,
-            protocol=self.configuration.protocols[protocol],
+            protocol=self.protocol(protocol),
             synthetic=self.configuration.datasets[self.dataset].synthetic if renders_flow else None,
         )
 

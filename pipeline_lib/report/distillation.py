@@ -122,7 +122,7 @@ class DistillationSummary:
     @property
     def header(self) -> list[str]:
         """The column titles of ``cells``."""
-        return ["model", "", "flow", f"{self.metric} %", "gain (95% CI)", "ms/video"]
+        return ["model", "", "flow", f"{self.metric} %", "vs. baseline (95% CI)", "ms/video"]
 
     @property
     def cells(self) -> list[list[str]]:
@@ -140,13 +140,13 @@ class DistillationSummary:
         """What the gain and the time were measured on."""
         # Official splits can share videos, which a comparison counts once.
         num_videos = (self._student_gain or self.student).num_videos
-        text = f"The gain is over the baseline, on {counted(num_videos, 'held-out video')}."
+        text = f"Evaluated on {counted(num_videos, 'held-out video')}."
         baseline = self.timings["networks"].get(self.report.spec.models["baseline"])
         if baseline is None:
             return text
         decoding = 1000 * self.timings["decoding"][baseline["frame_format"]]
         device = self.timings["device"]
-        return f"{text} The time is for {device}, and includes any flow and {decoding:,.0f} ms of decoding."
+        return f"{text} Times are for {device}, with any flow and {decoding:,.0f} ms of decoding."
 
     @property
     def conclusion(self) -> str:

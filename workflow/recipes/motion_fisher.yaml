@@ -9,4 +9,4 @@ dropout: 0.0
 log_every: 5
 # A validation curve would take a large part of so short a training.
 val_every: 0
-sampling: {spacing: segments, num_frames: 16, frame_offset: 2, interpolate: true, center_pairs: true, resize: [96, 96], crop: 96}
+sampling: {spacing: segments, num_frames: 16, frame_offset: 2, interpolate: true, resize: [96, 96], crop: 96}

@@ -82,6 +82,7 @@ def _reference_problems(experiment: Experiment, config: Config) -> Problems:
     yield from unknown_name("frame_format", "frame format", experiment.frame_format, config.frame_formats)
     yield from unknown_name("recipe", "recipe", experiment.recipe, config.recipes)
     yield from unknown_name("retrieval", "protocol", experiment.retrieval, config.protocols)
+    yield from unknown_name("views", "protocol", experiment.views, config.protocols)
     yield from unknown_name("motion", "motion", experiment.motion, config.motions)
     yield from unknown_name("teacher", "experiment", experiment.teacher, trained_experiments(config))
     for protocol in experiment.protocols:
@@ -106,7 +107,7 @@ class _Checks:
         self.dataset = config.datasets[experiment.dataset]
         self.frame_format = config.frame_formats[experiment.frame_format]
         self.recipe = config.recipe_of(experiment)
-        self.protocols = {name: config.protocols[name] for name in experiment.protocols}
+        self.protocols = {name: experiment.protocol(name, config.protocols) for name in experiment.protocols}
         self.motion = config.motions.get(experiment.motion or "")
         self.model_name = experiment.model.name
         self.options = experiment.model.parsed_options
@@ -308,7 +309,7 @@ class _Checks:
 
         for key, names in (("protocols", experiment.protocols), ("retrieval", [experiment.retrieval])):
             for name in filter(None, names):
-                protocol = self.config.protocols[name]
+                protocol = experiment.protocol(name, self.config.protocols)
                 yield from _at(key, self.input_size.protocol_problem(name, protocol))
                 if protocol.crop and protocol.crop < MIN_SIDE:
                     yield key, f"`{name}` crops {protocol.crop} pixels; set its `crop` to at least {MIN_SIDE}."

@@ -449,7 +449,7 @@ class Preflight:
                 yield {
                     "key": f"experiments.{replicate.experiment}",
                     "spec": spec.model_dump_json(),
-                    "protocols": {name: self.config.protocols[name].model_dump_json() for name in protocols},
+                    "protocols": {name: replicate.protocol(name).model_dump_json() for name in protocols},
                     # Only plug-ins can depend on the number of classes. For other models, a constant avoids repeating
                     # the check once the manifest has been built.
                     "num_classes": num_classes if has_plugins else 2,

@@ -3,10 +3,7 @@
 import pytest
 import torch
 
-from pipeline_lib.config.experiments import EvalConfig
 from pipeline_lib.config.models import ModelConfig
-from pipeline_lib.config.training import SamplingConfig
-from pipeline_lib.loading.sampling import StoredVideo, video_requests
 from pipeline_lib.models.build import build_model
 from pipeline_lib.models.motion_encoder import WEIGHTS, load_motion_features
 from pipeline_lib.models.motion_fisher import UNTRAINED_WEIGHTS
@@ -25,10 +22,3 @@ def test_each_clip_of_a_training_batch_gets_the_features_of_the_frozen_encoder(p
     features = load_motion_features(weights)
     expected = torch.stack([features(clip)["plain"] for clip in pairs])
     torch.testing.assert_close(actual, expected, rtol=0, atol=1e-3)
-
-
-@pytest.mark.parametrize(("center_pairs", "num_distinct"), [(False, 4), (True, 1)])
-def test_centered_pairs_make_all_clips_of_an_evaluation_the_same(center_pairs, num_distinct):
-    sampling = SamplingConfig(num_frames=4, spacing="segments", frame_offset=2, center_pairs=center_pairs)
-    requests = video_requests(EvalConfig(num_clips=4), sampling, StoredVideo(0, 83, 256, 256))
-    assert len({request.frames for request in requests}) == num_distinct

@@ -94,6 +94,23 @@ def test_the_settings_that_describe_the_data_reach_every_member_of_the_student(p
         assert member.objective.label_smoothing == 0.3
 
 
+@pytest.mark.parametrize("protocol", ["ten_clips", "thirty_views_128", "ten_clips_32f", "all_frames"])
+def test_the_motion_models_keep_their_own_views_beside_any_baseline(plan_with, protocol):
+    plan = plan_with({"preset": "gpu", "protocols": [protocol], "subset": "test"})
+    members = plan.replicate(f"{TARGET}_student").members
+    for member, views in zip(members, (protocol, "twelve_views", "one_clip"), strict=True):
+        expected = plan.configuration.protocols[views].model_copy(update={"subset": "test"})
+        assert member.evaluation(f"{protocol}_test").protocol == member.training.protocol == expected
+
+
+def test_a_change_to_the_encoders_training_reaches_it_and_its_control(plan_with):
+    changes = ["recipes.motion_fisher.sampling.flip=false", f"experiments.{TARGET}_encoder.overrides.steps=7"]
+    plan = plan_with({"preset": "small", "controls": True}, *changes)
+    for role in ("encoder", "untrained_encoder"):
+        recipe = plan.replicate(f"{TARGET}_{role}").recipe
+        assert recipe.steps == 7 and not recipe.sampling.flip
+
+
 def test_further_rows_and_seeds_change_none_of_the_existing_trainings(plan_with):
     before = identities(plan_with({"preset": "small"}))
     after = identities(plan_with({"preset": "small", "distill_weight": [10, 1], "seeds": [0, 1], "controls": True}))
