@@ -194,9 +194,10 @@ def _load_ensemble(layout: Layout, evaluation: Path, device: str, num_threads: i
         experiment, _, replicate = member.partition("/")
         split, seed = map(int, replicate.split("-"))
         path = find_weights(layout, experiment, split, seed)
-        members.append(_load_network(path, device, num_threads, evaluation))
-
+        # A member can have other views than the ensemble's protocol, so they come from its own evaluation.
         scores = layout.scores(experiment, split, seed, evaluation.name)
+        members.append(_load_network(path, device, num_threads, scores.parent))
+
         is_current = was_computed_from(scores.parent, artifact_digest(path))
         if not is_current or (scores.is_file() and not was_computed_from(evaluation, artifact_digest(scores))):
             logger.warning(f"{member} has changed since {name} was evaluated. Run the workflow again to update it.")
