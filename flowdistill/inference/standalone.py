@@ -8,7 +8,9 @@ PyTorch or flowdistill.
 """
 
 import argparse
+import codecs
 import csv
+import io
 import json
 import sys
 from collections.abc import Sequence
@@ -124,7 +126,10 @@ class Classifier:
 def find_videos(path: Path, suffixes: Sequence[str]) -> list[Path]:
     """List the videos in a .txt file, or the visible ones below a folder. Return the path itself if it has none."""
     if path.suffix == ".txt" and path.is_file():
-        lines = path.read_text(encoding="utf-8-sig").splitlines()
+        content = path.read_bytes()
+        # PowerShell redirects output as UTF-16.
+        encoding = "utf-16" if content.startswith(codecs.BOM_UTF16_LE) else "utf-8-sig"
+        lines = content.decode(encoding, "surrogateescape").splitlines()
         return [Path(line.strip()) for line in lines if line.strip()] or [path]
 
     videos = []
@@ -150,6 +155,9 @@ def main() -> int:
     suffixes = classifier.networks[0].config.video_suffixes
     videos = [video for path in arguments.videos for video in find_videos(path, suffixes)]
 
+    # Windows would encode redirected output in a legacy code page, which lacks most characters.
+    if isinstance(sys.stdout, io.TextIOWrapper):
+        sys.stdout.reconfigure(encoding="utf-8", errors="surrogateescape")
     table = csv.DictWriter(sys.stdout, ["video", "rank", "label", "probability", "problem"], lineterminator="\n")
     table.writeheader()
     status = 0

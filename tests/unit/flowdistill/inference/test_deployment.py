@@ -1,7 +1,10 @@
 """Check that a deployed model or ensemble reproduces its evaluation with default options."""
 
 import json
+import os
 import shutil
+import subprocess
+import sys
 from dataclasses import dataclass
 from pathlib import Path
 from unittest.mock import patch
@@ -80,6 +83,9 @@ class Lab:
     def train_ensemble(self, second_format: str = "native", average: str = "scores") -> dict:
         self.train("a")
         self.train("b", second_format)
+        return self.combine(average)
+
+    def combine(self, average: str = "scores") -> dict:
         names = {"experiment": "both", "split": 1, "seed": 0, "members": ["a/1-0", "b/1-0"], "protocol_name": "six"}
         spec = EnsembleSpec(**names, task=self.task, average=average, protocol=PROTOCOLS["six"])
         return evaluate_ensemble(spec, self.layout.root, self.layout.evaluation("both", 1, 0, "six"))
@@ -163,6 +169,14 @@ def test_an_ensemble_reproduces_its_evaluation(lab: Lab, task: str, second_forma
     assert printed == set(np.array(CLASSES)[lab.evaluated("both")[0] >= threshold])
 
 
+def test_a_member_keeps_the_views_of_its_own_evaluation(lab: Lab) -> None:
+    lab.train("a")
+    spec = EvaluationSpec(task=lab.task, training=lab.train("b"), protocol_name="six", protocol=PROTOCOLS["whole"])
+    evaluate(spec, lab.layout.root, lab.layout.evaluation(*spec.path_parts), num_workers=0)
+    lab.combine()
+    assert_close(lab.predicted("both"), (lab.evaluated("a") + lab.evaluated("b")) / 2)
+
+
 def test_an_ensemble_weights_its_members_and_notices_when_one_changes(lab: Lab, caplog) -> None:
     metrics = lab.train_ensemble()
     for weight in (0.25, 0):
@@ -220,6 +234,12 @@ def test_an_exported_ensemble_reproduces_its_evaluation(lab: Lab, task: str, tmp
             row["label"]: float(row["probability"]) for row in rows if row["video"] == str(video) and row["rank"]
         }
         assert printed == pytest.approx(labels, abs=1e-3)
+
+    # These are the encodings of redirected output on Windows.
+    video = shutil.copy(lab.videos[0], tmp_path / "跳.mkv")
+    (tmp_path / "list.txt").write_text(f"{video}\r\n", encoding="utf-16")
+    command = [sys.executable, folder / "predict.py", tmp_path / "list.txt"]
+    assert str(video).encode() in subprocess.check_output(command, env=os.environ | {"PYTHONIOENCODING": "cp1252"})
 
     color_meter().export(folder, onnx=False, pytorch=False)
     assert {path.name for path in folder.iterdir()} == {"README.md", "model.safetensors"}
