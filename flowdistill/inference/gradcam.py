@@ -140,7 +140,7 @@ def _candidates(network: VideoNetwork, layer: str | None, num_frames: int, side:
     """Return the layers to try in order: ``layer`` if given and valid, otherwise the deepest first."""
     spatial = spatial_layers(network, num_frames, side)
     if not spatial:
-        raise UserError(f"no endpoint of this network has a spatial extent for clips of {side}×{side} pixels.")
+        raise UserError("every endpoint of this model pools the whole frame, so Grad-CAM cannot localize anything.")
     if layer is None:
         deepest_first = list(spatial)[::-1]
         return [name for name in deepest_first if min(spatial[name]) >= MIN_MAP_SIZE] or deepest_first

@@ -49,8 +49,7 @@ class Section(BaseModel):
     Attribute docstrings become the field descriptions in the JSON schemas.
     """
 
-    # A job uses only a few of the sections, so each validator is built when it is first needed.
-    model_config = ConfigDict(extra="forbid", frozen=True, validate_default=True, defer_build=True)
+    model_config = ConfigDict(extra="forbid", frozen=True, validate_default=True)
 
     def non_default_mappings(self) -> dict[str, Any]:
         """Return the fields that are plain mappings filled in with defaults, without those. See ``non_default``."""
