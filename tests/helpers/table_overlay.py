@@ -50,8 +50,10 @@ def make_data(media: Path, folder: Path) -> dict[str, Any]:
     sections["something_v2"] = _something_v2(clips, folder / "something_v2")
     sections["something_v1"] = _table("something_v1", clips, folder / "something_v1")
     sections["sports1m"] = _table("sports1m", clips, folder / "sports1m")
-    for name in ("ava", "jhmdb", "ucf101_24"):
-        sections[name] = _boxes(clips, folder / name)
+    for name in ("ava", "ucf101_24"):
+        sections[name] = _boxes(clips, folder / name, 4 * ["train"] + 2 * ["validation"])
+    # JHMDB has three splits, which must hold out different videos.
+    sections["jhmdb"] = _boxes(clips, folder / "jhmdb", 6 * [""]) | {"infer_groups": False}
     # Some of the few clips are damaged.
     common = {"num_shards": 1, "probe": "headers", "max_failed_fraction": 0.5}
     return {name: common | section for name, section in sections.items()}
@@ -118,12 +120,11 @@ def _table(name: str, clips: list[Path], folder: Path) -> dict[str, Any]:
     return {"format": "table", "annotations": annotations, "videos": [str(clips[0].parent), str(folder / "test")]}
 
 
-def _boxes(clips: list[Path], folder: Path) -> dict[str, Any]:
+def _boxes(clips: list[Path], folder: Path, subsets: list[str]) -> dict[str, Any]:
     """Annotate two keyframes per clip, with a person in each half of the image."""
     folder.mkdir(parents=True)
     lines = ["path,time,x1,y1,x2,y2,label,subset"]
-    for number, clip in enumerate(clips):
-        subset = "train" if number < 4 else "validation"
+    for clip, subset in zip(clips, subsets, strict=True):
         for time in (0.5, 1.0):
             lines += [f"{clip.name},{time},{x},0.1,{x + 0.4},0.9,class {x > 0},{subset}" for x in (0.0, 0.5)]
     (folder / "boxes.csv").write_text("\n".join([*lines, ""]))

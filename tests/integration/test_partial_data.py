@@ -94,7 +94,9 @@ def partial_config(experiments: list[str], media: Path, output: Path) -> dict[st
         "something_v1": few | partial_something(data / "something"),
     }
     for name in ("jhmdb", "ucf101_24", "something_v2"):
-        datasets[name] = few | {"filter": {"total": {"train": 1, "validation": 1}}}
+        datasets[name] = few | {"filter": {"total": {"train": 1, "validation": 1}, "each_split": True}}
+    # Two videos could share their class, and a dataset with a single class is refused.
+    datasets["something_v2"]["filter"]["total"]["train"] = 3
 
     # AVA keeps its 60 evaluated classes, and takes its proposals from a file.
     del config["protocols"]["ava_boxes_slowfast"]

@@ -134,14 +134,16 @@ def check_flowdistill(words: Sequence[str], plan: Plan) -> None:
         values = [str(each) for each in (value if isinstance(value, list | tuple) else [value]) if each]
         if option != "protocol":
             check_names(
-                plan, [value for value in values if not Path(value).suffix and value not in ("report", FIT_OUTPUT)]
+                plan, [value for value in values if not Path(value).suffix and value not in ("report", *OUTPUTS)]
             )
         elif unknown := [each for each in values if each not in plan.configuration.protocols]:
             raise ValueError(f"there is no protocol `{unknown[0]}`")
 
 
-FIT_OUTPUT = "run"
-"""What the documents call the output folder of `fit`."""
+OUTPUTS = ("run", "d3d")
+"""What the documents call the output folders of `fit` and `distill`."""
+EXPORTED_SCRIPTS = ("exported/predict.py", "d3d/export/predict.py")
+"""The scripts that the documents create with `flowdistill export`."""
 
 
 def check_make(words: Sequence[str]) -> None:
@@ -170,7 +172,7 @@ def check_command(words: Sequence[str], plan: Plan, is_run: bool) -> None:
         case ["make", *rest]:
             check_make(rest)
         case ["python", file, *_] if file.endswith(".py"):
-            if not (REPOSITORY / file).exists():
+            if file not in EXPORTED_SCRIPTS and not (REPOSITORY / file).exists():
                 raise ValueError(f"there is no file {file}")
         case [".", ".venv/bin/activate"]:
             return

@@ -57,8 +57,13 @@ def test_a_killed_run_loses_no_video_and_a_replaced_video_is_predicted_again(
     for name in ("videos/00.mkv", "videos/00_new.mkv"):
         shutil.copy("videos/20.mkv", name)
         expected[name] = expected["videos/20.mkv"]
-    read, videos = Predictor.read, []
-    monkeypatch.setattr(Predictor, "read", lambda self, video, fps: videos.append(video) or read(self, video, fps))
+    read, videos = Predictor._read, []
+
+    def recording_read(self, adapters, video, fps):
+        videos.append(video)
+        return read(self, adapters, video, fps)
+
+    monkeypatch.setattr(Predictor, "_read", recording_read)
     assert main([*PREDICT, "-o", "out.csv"]) == 1
     assert videos[:3] == ["videos/00.mkv", "videos/00_new.mkv", BAD]
     assert len(videos) == 3 + NUM_VIDEOS - num_finished

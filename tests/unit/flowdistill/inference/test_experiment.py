@@ -80,7 +80,7 @@ def test_features_are_the_activations_of_the_center_crop(tmp_path: Path) -> None
         expected = network(cut)
     torch.testing.assert_close(actual[:1], expected, atol=0.1 * float(expected.abs().max()), rtol=0)
     endpoint = experiment.model.endpoints[2]
-    assert experiment.features(FRAMES, layer=endpoint).shape[:1] == (1,)
+    assert experiment.features(FRAMES, layer=endpoint, num_clips=1).shape[:1] == (1,)
     assert experiment.features(FRAMES, layer=endpoint).ndim == 5
     last = experiment.features(FRAMES, layer=experiment.model.endpoints[-2], num_clips=2)
     torch.testing.assert_close(experiment.features(FRAMES, num_clips=2), last.mean(dim=(0, 2, 3, 4)))
@@ -98,7 +98,7 @@ def test_an_array_of_frames_is_sampled_according_to_its_frame_rate(tmp_path: Pat
 
     # A clip has 8 frames at 10 fps: every second frame of a 20 fps array, or every frame if no rate is given.
     for rate, frames in ((20.0, [*range(2, 18, 2)]), (None, [*range(6, 14)])):
-        actual = experiment.features(FRAMES, layer="logits", fps=rate)
+        actual = experiment.features(FRAMES, layer="logits", fps=rate, num_clips=1)
         tolerance = 0.1 * float(actual.abs().max())
         torch.testing.assert_close(actual, expected(frames), atol=tolerance, rtol=0)
     write_video(FRAMES, 20.0, tmp_path / "x.mkv")

@@ -55,7 +55,7 @@ def test_a_public_network_matches_torchvision(
     public = load_model(NAME, root, device="cpu")
     names = torchvision.models.video.R2Plus1D_18_Weights.DEFAULT.meta["categories"]
     assert public.classes == tuple(names)
-    actual = public.features(frames, layer="logits", fps=15.0)
+    actual = public.features(frames, layer="logits", fps=15.0, num_clips=1)
     preset = torchvision.models.video.R2Plus1D_18_Weights.DEFAULT.transforms()
     with torch.no_grad():
         expected = network(preset(torch.from_numpy(frames).permute(0, 3, 1, 2))[None])

@@ -114,6 +114,16 @@ def test_caveats_appear_only_when_they_apply_and_fit_the_screen(summarize):
     assert len(lines) <= 19 and max(map(len, lines)) <= 100
 
 
+@pytest.mark.parametrize(
+    ("weights", "expected"), [(None, "baseline"), ([0.95, 0.05], "two_phase 5%"), ([0.5, 0.5], None)]
+)
+def test_a_member_that_hurts_the_student_or_hardly_counts_is_reported(summarize, weights, expected):
+    summary = summarize(student=60, baseline=90)
+    if weights:
+        summary.student.replicates[0].metrics["weights"] = weights
+    assert [expected in caveat for caveat in summary.caveats] == ([True] if expected else [])
+
+
 def test_a_wrapped_command_keeps_its_arguments():
     words = ["flowdistill", "predict", 6 * "Anna's clips/", 6 * "more  clips/", "--root", "output"]
     wrapped = _wrap_command(shlex.join(words))

@@ -91,7 +91,7 @@ def test_the_marker_lists_every_file_and_is_written_last(
     files = _files(folder)
     del files["synthetic.json"]
     assert marker["files"] == files
-    assert marker["provenance"]["parameters"]["seed"] == 3 and marker["provenance"]["versions"]["ffmpeg"]
+    assert marker["provenance"]["parameters"]["seed"] == 3 and marker["provenance"]["versions"]["av"]
 
     # An interrupted run leaves no stale list or marker. The next run completes the dataset and cleans up.
     output = tmp_path / "interrupted"
