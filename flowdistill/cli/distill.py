@@ -73,7 +73,7 @@ def distill(
         bool | None,
         Option(
             "--controls/--no-controls",
-            help="Also train the student without flow, for the same compute.",
+            help="Also train the student without flow, for as many steps.",
             show_default="no",
         ),
     ] = None,

@@ -32,7 +32,7 @@ distillations:
     preset: auto           # `gpu` fine-tunes pretrained networks, and `small` trains small ones on a CPU.
     distill_weight: [1.0]  # Each value of λ trains a D3D student.
     seeds: [0]             # Each seed trains every model again.
-    controls: false        # Also train the default student without any flow, for the same compute.
+    controls: false        # Also train the default student without any flow, for as many steps.
     objective: {{}}          # Options of the loss on the labels, such as {{class_weights: true}}.
     overrides: {{}}          # Changes to the recipe, such as {{epochs: 50, schedule: {{lr: 0.001}}}}.
 """

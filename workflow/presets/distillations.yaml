@@ -12,7 +12,7 @@ distill_presets:
     objective: {label_smoothing: 0.1}
     protocols: [ten_clips]
   small:
-    description: small networks that train from scratch, for a CPU
+    description: small networks and DIS flow, for a CPU
     notes:
       - These small networks show what distillation changes. For the best accuracy on a CPU, use `flowdistill fit`.
     model: {name: motion_net_small}
