@@ -4,8 +4,9 @@ import ast
 import inspect
 import os
 import re
-import textwrap
+import sys
 from collections.abc import Collection, Mapping
+from functools import cache
 from itertools import pairwise
 from pathlib import Path
 from typing import Annotated, Any, Literal, get_args, get_origin
@@ -70,15 +71,21 @@ class Section(BaseModel):
         return schema
 
 
+@cache
+def _class_bodies(module: str) -> dict[str, list[ast.stmt]]:
+    """Parse the classes of a module once, whereas ``inspect.getsource`` would parse the module again for each class."""
+    try:
+        tree = ast.parse(inspect.getsource(sys.modules[module]))
+    except (KeyError, OSError, TypeError):  # A plug-in may be defined in a notebook, which has no source file.
+        return {}
+    return {node.name: node.body for node in tree.body if isinstance(node, ast.ClassDef)}
+
+
 def _attribute_docstrings(model: type[Section]) -> dict[str, str]:
     """Return the attribute docstrings defined directly in ``model``, keyed by attribute name."""
-    try:
-        (definition,) = ast.parse(textwrap.dedent(inspect.getsource(model))).body
-    except OSError:  # The options of a plug-in are generated, and have no source.
-        return {}
-    assert isinstance(definition, ast.ClassDef)
+    body = _class_bodies(model.__module__).get(model.__qualname__, [])
     docstrings = {}
-    for pair in pairwise(definition.body):
+    for pair in pairwise(body):
         match pair:
             case ast.AnnAssign(ast.Name(name)), ast.Expr(ast.Constant(str(text))):
                 docstrings[name] = inspect.cleandoc(text)
