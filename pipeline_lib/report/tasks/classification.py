@@ -1,6 +1,7 @@
 """Report content for classification: accuracies, confusion, mistakes and the distance of two models' logits."""
 
 from collections.abc import Mapping, Sequence
+from functools import lru_cache
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -92,9 +93,7 @@ class ClassificationPresentation(Presentation):
         """Compute the Video@1 difference."""
         replicates = [ScoreFile(path) for path in split.paths]
         ids = common_ids(replicates, split.names)
-        correct = np.array(
-            [ClassificationMetrics(replicate).videos["top1"].loc[ids] for replicate in replicates], float
-        )
+        correct = np.array([_metrics(replicate).videos["top1"].loc[ids] for replicate in replicates], float)
         resampled = ResampledGroups.of(ids, groups)
         return difference_of_videos(*split.separate(correct), split.paired, resampled, limit=1.0)
 
@@ -112,7 +111,7 @@ class ClassificationPresentation(Presentation):
         # Compare class names, because the two models may index classes differently.
         predicted = np.stack(
             [
-                np.array(replicate.classes, object)[ClassificationMetrics(replicate).videos["prediction"].loc[ids]]
+                np.array(replicate.classes, object)[_metrics(replicate).videos["prediction"].loc[ids]]
                 for replicate in replicates
             ]
         )
@@ -143,7 +142,7 @@ class ClassificationPresentation(Presentation):
     def mistakes(self, predictions: Path) -> list[Mistake]:
         """List the videos whose top-1 class is none of their labels, by descending confidence and then by id."""
         scores = ScoreFile(predictions)
-        results = ClassificationMetrics(scores).videos.to_dict("records")
+        results = _metrics(scores).videos.to_dict("records")
         mistakes = [
             Mistake(video.id, ", ".join(video.labels), scores.classes[result["prediction"]], result["confidence"])
             for video, result in zip(scores.videos, results, strict=True)
@@ -157,11 +156,21 @@ class ClassificationPresentation(Presentation):
         return [ReportSection("confusion", "Confusion", template.render(confusions=list(map(_confusion, results))))]
 
 
+def _metrics(scores: ScoreFile) -> ClassificationMetrics:
+    """Evaluate a score file only once, although a report needs its metrics for every comparison and section."""
+    return _cached_metrics(scores.path, scores.record["tables"])
+
+
+@lru_cache(maxsize=32)
+def _cached_metrics(path: Path, _content_digest: str) -> ClassificationMetrics:
+    return ClassificationMetrics(ScoreFile(path))
+
+
 def _confusion(result: Result) -> dict[str, Any]:
     """Build the ``rows`` of the first replicate's confusion matrix or, with many classes, its top ``pairs``."""
     scores = ScoreFile(result.replicates[0].predictions)
     classes = scores.classes
-    matrix = ClassificationMetrics(scores).confusion
+    matrix = _metrics(scores).confusion.copy()
     totals = matrix.sum(axis=1)
     rows = []
     pairs = []
