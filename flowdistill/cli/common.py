@@ -237,15 +237,17 @@ class ModelOptions(WeightsOptions):
 
 
 def _is_run_or_export(folder: Path) -> bool:
-    from flowdistill.runs.layout import FUSION, RunLayout
+    from flowdistill.runs.layout import FUSION, is_run
 
+    if is_run(folder):
+        return True
     # Most commands can return here, before the slower import.
-    if not RunLayout(folder).config().exists() and not (folder / FUSION).exists():
+    if not (folder / FUSION).exists():
         return False
-    from flowdistill.runs.spec import find_model, is_run
+    from flowdistill.runs.spec import find_model
 
     with suppress(UserError):
-        return is_run(folder) or find_model(folder / FUSION) is not None
+        return find_model(folder / FUSION) is not None
     return False
 
 

@@ -19,8 +19,8 @@ def trust(
     """
     from flowdistill.runs import trust as permissions
     from flowdistill.runs.distill_folder import DistillFolder
+    from flowdistill.runs.layout import is_run
     from flowdistill.runs.options import FitOptions, parse_options
-    from flowdistill.runs.spec import is_run
 
     if not run.is_dir():
         raise UserError(f"{run} is not a folder.")

@@ -22,7 +22,7 @@ from flowdistill.fitting.run_state import RunState, are_videos_missing, infer_da
 from flowdistill.labels.source import CONFLICT_CHECK
 from flowdistill.runs import trust
 from flowdistill.runs.dataset import FitDataset
-from flowdistill.runs.layout import FUSION, FUSION_REPORT, RunLayout
+from flowdistill.runs.layout import FUSION, FUSION_REPORT, HEADER, RunLayout
 from flowdistill.runs.options import (
     FitOptions,
     KnownVideo,
@@ -32,7 +32,7 @@ from flowdistill.runs.options import (
     stored_path,
     write_options,
 )
-from flowdistill.runs.spec import BACKBONE_ALIASES, HEADER, FitSpec, run_layout
+from flowdistill.runs.spec import BACKBONE_ALIASES, FitSpec, run_layout
 from flowdistill.temporal.regions import parse_regions, write_regions
 from pipeline_lib.artifacts.atomic import write_bytes
 from pipeline_lib.manifest.summarize import read_findings

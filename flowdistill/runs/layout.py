@@ -5,6 +5,8 @@ from pathlib import Path
 
 EXCLUDE_FROM_FINGERPRINT = True
 
+HEADER = "# flowdistill fit "
+"""The start of a run's ``config.yaml``, which marks a folder as an output of ``fit``."""
 VIDEO_LIST = "videos.json"
 EVENTS = "events.parquet"
 FUSION = "model.safetensors"
@@ -89,3 +91,10 @@ class RunLayout:
     def video_features(self, key: str) -> Path:
         """Return the path of the features for a ``FeatureRequest.key``."""
         return self.feature_store() / key[:2] / f"{key}.npz"
+
+
+def is_run(path: Path) -> bool:
+    """Return whether a path is an output folder of ``flowdistill fit``."""
+    config = RunLayout(path).config()
+    # Editors on Windows may add a byte order mark.
+    return config.is_file() and config.read_text("utf-8-sig", "replace").startswith(HEADER)

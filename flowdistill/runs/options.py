@@ -14,8 +14,8 @@ from typing import Any, Literal, Self
 import yaml
 from pydantic import ConfigDict, Field, ValidationError
 
-from flowdistill.runs.layout import RunLayout
-from flowdistill.runs.spec import HEADER, run_layout
+from flowdistill.runs.layout import HEADER, RunLayout
+from flowdistill.runs.spec import run_layout
 from flowdistill.runs.trust import check_plugins
 from flowdistill.temporal.regions import Region
 from pipeline_lib.artifacts.atomic import write_bytes

@@ -4,7 +4,7 @@ from pathlib import Path
 from typing import Any
 
 from flowdistill.runs.dataset import FitDataset
-from flowdistill.runs.layout import FUSION, VIDEO_LIST, RunLayout
+from flowdistill.runs.layout import FUSION, VIDEO_LIST, RunLayout, is_run
 from flowdistill.runs.trust import check_links
 from flowdistill.temporal.agreement_scores import Agreement
 from pipeline_lib.artifacts.checksums import digest
@@ -15,8 +15,6 @@ from pipeline_lib.config.model_options import DEFAULT_BACKBONE
 from pipeline_lib.utils.caches import PACKAGE
 from pipeline_lib.utils.errors import UserError
 
-HEADER = "# flowdistill fit "
-"""The start of a run's ``config.yaml``, which marks a folder as an output of ``fit``."""
 MOTION_WEIGHTS = PACKAGE / "models" / "motion_encoder.safetensors"
 """The shipped motion encoder and its codebooks. The metadata holds the training's spec and provenance."""
 BUILTIN_ENCODERS = {
@@ -35,13 +33,6 @@ BACKBONE_ALIASES = {
     "vjepa2": "facebook/vjepa2-vitl-fpc16-256-ssv2@4aa02df83918538fc21cfaf576382fa20e489a80",
     "xclip": DEFAULT_BACKBONE,
 }
-
-
-def is_run(path: Path) -> bool:
-    """Return whether a path is an output folder of ``flowdistill fit``."""
-    config = RunLayout(path).config()
-    # Editors on Windows may add a byte order mark.
-    return config.is_file() and config.read_text("utf-8-sig", "replace").startswith(HEADER)
 
 
 def run_layout(run: Path) -> RunLayout | None:

@@ -17,7 +17,7 @@ from small_fit import square_frames, write_video
 
 from flowdistill import UserError, fit
 from flowdistill.__main__ import main
-from flowdistill.runs.spec import HEADER
+from flowdistill.runs.layout import HEADER
 from flowdistill.study.review.session import Session
 
 pytestmark = pytest.mark.slow
