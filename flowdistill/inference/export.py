@@ -510,8 +510,10 @@ def _export_clip_network(adapter: ClipAdapter, path: Path) -> dict[str, str]:
             static["frames"] = f"for different lengths, {problem}"
         if space and 3 not in axes:
             static["height and width"] = f"for different sizes, {problem}"
+        is_member = path.parent.parent.name == MEMBERS_FOLDER
+        name = "/".join(path.parts[-3:]) if is_member else path.name
         for axis, reason in static.items():
-            logger.info(f"{path.name} has static {axis}: {reason}")
+            logger.info(f"{name} has static {axis}: {reason}")
         return static
     raise UserError(f"Cannot write {path.name}: {problem}. Skip it with --no-onnx, or onnx=False.")
 
