@@ -1,6 +1,6 @@
 """A model's name and options, and whether one model can be initialized from another."""
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -8,7 +8,7 @@ from pydantic_core import to_jsonable_python
 
 from pipeline_lib.config.base import Section
 from pipeline_lib.config.errors import parsed
-from pipeline_lib.config.model_options import NetworkOptions
+from pipeline_lib.config.model_options import DEFAULT_BACKBONE, NetworkOptions
 from pipeline_lib.config.model_registry import NETWORKS
 
 MIN_SIDE = 16
@@ -46,6 +46,15 @@ def backbone_files(model: ModelConfig) -> dict[str, Path]:
     """Return the files that a model reads from a local folder, by their labels in a training's key and provenance."""
     paths = local_files(model.options["backbone"]) if model.name == "hub" else []
     return {f"backbone/{path.name}": path for path in paths}
+
+
+def builtin_weights(name: str, options: Mapping[str, Any]) -> str | None:
+    """Name the pretrained weights that a model loads by itself, so that ``init_from: random`` only affects its head."""
+    if name == "hub":
+        return str(options.get("backbone", DEFAULT_BACKBONE)).partition("@")[0]
+    if name == "motion_fisher" and options.get("pretrained", True):
+        return "motion_encoder"
+    return None
 
 
 def _differences(source: NetworkOptions, target: NetworkOptions, names: Iterable[str]) -> list[str]:

@@ -55,7 +55,7 @@ def describe_distillation(reruns: Reruns, dataset: str) -> str:
 
     lines = [
         f"Preset: {name} ({preset.description}). Change it with distillations.{dataset}.preset.",
-        f"Model:  {baseline.trained.model.name} with `init_from: {init_from}`, "
+        f"Model:  {baseline.trained.model.name} from {init_from} weights, "
         f"{recipe.steps:,} steps of {recipe.global_batch_size} clips.",
         *_model_notes(baseline, plan.replicates(f"{PREFIX}{dataset}_teacher")[0]),
         " ".join([f"Split:  {videos} videos of {len(summary.classes)} classes{scope}.", *origin]),

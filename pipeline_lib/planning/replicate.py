@@ -24,7 +24,7 @@ from pipeline_lib.config.experiments import (
 from pipeline_lib.config.job_specs import EnsembleSpec, EvaluationSpec, FeaturesSpec, TrainingSpec
 from pipeline_lib.config.model_options import ImageNet
 from pipeline_lib.config.model_registry import resolve
-from pipeline_lib.config.models import ModelConfig
+from pipeline_lib.config.models import ModelConfig, builtin_weights
 from pipeline_lib.config.objectives import Objective
 from pipeline_lib.config.registry import TASKS, eval_modalities, streams
 from pipeline_lib.config.root import Config
@@ -208,9 +208,12 @@ class Replicate:
 
     @property
     def start_in_words(self) -> str:
-        """``init_from`` for display: an experiment, ``imagenet (source)``, imported weights, a file or ``random``."""
+        """``init_from`` for display: an experiment, ``imagenet (source)``, other weights, a file or ``random``."""
         if self.init_from is None and self.imagenet is not None:
             return f"{IMAGENET} ({self.imagenet.source})"
+        if self._configured_start == RANDOM:
+            model = self.trained.model
+            return builtin_weights(model.name, model.options) or RANDOM
         return self._configured_start
 
     @property

@@ -2,7 +2,7 @@
 
 import math
 from collections import Counter, defaultdict
-from collections.abc import Collection, Hashable
+from collections.abc import Collection, Hashable, Mapping
 from dataclasses import dataclass, field
 from functools import cached_property
 from itertools import product
@@ -18,8 +18,9 @@ from pipeline_lib.artifacts.ledger import find_content
 from pipeline_lib.artifacts.manifest_summary import read_summary, shard_owner
 from pipeline_lib.artifacts.provenance import Record, check_companion, read_metadata
 from pipeline_lib.artifacts.tables import read_table
-from pipeline_lib.config.experiments import IMAGENET, IMPORTED
+from pipeline_lib.config.experiments import IMAGENET, IMPORTED, RANDOM
 from pipeline_lib.config.job_specs import ReportedExperiment, ReportSpec
+from pipeline_lib.config.models import builtin_weights
 from pipeline_lib.datasets.schema import Finding
 from pipeline_lib.manifest.summarize import read_findings
 from pipeline_lib.metrics.intervals import MIN_REPLICATES, Difference
@@ -327,9 +328,18 @@ def _as_evaluated(layout: Layout, experiment: ReportedExperiment) -> ReportedExp
         # The table names an experiment without its split and seed, and ImageNet weights as `imagenet (SOURCE)`.
         source = trained["init_from"]
         source = source if source.startswith(IMPORTED) else source.partition("/")[0]
+        source = builtin_start(trained) or source
         if experiment.init_from not in (source, f"{IMAGENET} ({source.removeprefix(IMPORTED)})"):
             changes["init_from"] = source
     return experiment.model_copy(update=changes)
+
+
+def builtin_start(spec: Mapping[str, Any]) -> str | None:
+    """Name the pretrained weights that came with a training's model, unless ``init_from`` has replaced them."""
+    if spec.get("init_from", RANDOM) != RANDOM:
+        return None
+    model = spec.get("model", {})
+    return builtin_weights(model.get("name", ""), model.get("options", {}))
 
 
 def _add_experiment(report: Report, experiment: ReportedExperiment) -> None:

@@ -272,7 +272,8 @@ def costs_text(report: Report) -> str:
     return (
         f"Measured time and memory\n{table}\n"
         "`training` is the wall time of all phases of one run, and `cost` is the CPU or GPU time of all runs. The\n"
-        "teacher's training and the optical flow come on top of both, and can be shared between experiments."
+        "teacher's training and the optical flow come on top of both, and can be shared between experiments.\n"
+        "`validation` is its share of the training time. An ensemble costs the sum of its members."
     )
 
 

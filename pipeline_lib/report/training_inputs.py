@@ -20,7 +20,7 @@ from pipeline_lib.artifacts.tables import read_table
 from pipeline_lib.config.experiments import IMPORTED, RANDOM
 from pipeline_lib.config.job_specs import ReportedExperiment
 from pipeline_lib.loading.index import kept_fraction
-from pipeline_lib.report.collect import Report, input_version, read_log
+from pipeline_lib.report.collect import Report, builtin_start, input_version, read_log
 from pipeline_lib.tasks.files import manifest_hash
 from pipeline_lib.utils.errors import counted
 
@@ -203,8 +203,10 @@ class TrainingInputs:
 
 def _sentences(report: Report, phase: Phase, counts: VideoCounts | None) -> Iterator[str]:
     spec = phase.spec
-    if spec.get("init_from", "").startswith(IMPORTED):
-        yield f"Initialized from the pretrained weights {spec['init_from'].removeprefix(IMPORTED)}."
+    init_from = spec.get("init_from", RANDOM)
+    pretrained = init_from.removeprefix(IMPORTED) if init_from.startswith(IMPORTED) else builtin_start(spec)
+    if pretrained:
+        yield f"Initialized from the pretrained weights {pretrained}."
     for source, weights in _sources(report.layout, phase).items():
         if weights is None:
             yield f"Initialized from a version of {source} that has been deleted, so its training is not described."

@@ -3,12 +3,14 @@
 import json
 from pathlib import Path
 
+import pytest
 from packed_set import make_packed_set, tiny_teacher, tiny_training
 
 from pipeline_lib.artifacts.checksums import write_checked_json
 from pipeline_lib.artifacts.stage import sidecar_path
 from pipeline_lib.config.job_specs import ReportedExperiment, ReportSpec
 from pipeline_lib.models.io import save_weights
+from pipeline_lib.orchestration.plan import load_plan
 from pipeline_lib.report.collect import Report
 from pipeline_lib.report.results_table import cost_cells
 from pipeline_lib.report.training_inputs import count_videos, read_phases, stem_failure, training_inputs
@@ -51,3 +53,25 @@ def test_a_students_cost_includes_both_phases_and_lists_teacher_and_flow_separat
             entries.append({"step": step, "Mixed_3b": error, "Mixed_3b_trivial": trivial_error, "total": 5.0})
         layout.training_log("stem", 1, 0).write_text("\n".join(map(json.dumps, entries)))
         assert bool(stem_failure(report, experiment)) == has_failed
+
+
+@pytest.mark.parametrize(
+    ("model", "expected"),
+    [
+        ("encoder", "motion_encoder"),
+        ("untrained_encoder", "random"),
+        ("baseline", "timm/resnet18.a1_in1k"),
+    ],
+)
+def test_a_pretrained_model_is_never_reported_as_random(tmp_path: Path, model: str, expected: str) -> None:
+    settings = {"controls": True, "model": {"name": "hub", "options": {"backbone": "timm/resnet18.a1_in1k"}}}
+    plan = load_plan(Path(), (), {"output": str(tmp_path), "distillations": {"shapes": settings}}, requested=["demo"])
+    name = f"distill_shapes_{model}"
+    spec = plan.replicate(name).training.model_dump(mode="json")
+    spec["recipe"]["steps"] = 1
+    save_weights(plan.layout.weights(name, 1, 0), {}, {"specification": spec})
+
+    experiment = plan.reported(name)
+    report = Report(ReportSpec(name="demo", title="", experiments=[experiment]), plan.layout)
+    assert experiment.init_from == expected
+    assert (expected in training_inputs(report)[name].details[0]) == (expected != "random")
