@@ -13,7 +13,6 @@ frame_formats:
   short128_native: {short_side: 128, jpeg_quality: 75}
   short96_native: {short_side: 96, jpeg_quality: 90}
   short64_native: {short_side: 64, jpeg_quality: 90}
-  short64_8fps: {short_side: 64, fps: 8.0, jpeg_quality: 90}
   short48_native: {short_side: 48, jpeg_quality: 90}
   short48_8fps: {short_side: 48, fps: 8.0, jpeg_quality: 90}
   short96_best: {short_side: 96, jpeg_quality: 100}

@@ -12,11 +12,9 @@ protocols:
   ten_clips_32f: {num_clips: 10, num_crops: 1, num_frames: 32}
   # S3D-G, D3D: one forward pass over all frames of the video.
   all_frames: {num_clips: all_frames, num_crops: 1}
-  # Arrow of time (S3D-G, Table 1).
-  all_frames_reversed: {num_clips: all_frames, num_crops: 1, reverse: true}
   # S3D-G (section 3.3) pads each video to 250 frames for Mini-Kinetics, and to 64 for Something-Something. The paper
   # does not say how, so we loop the video. The alternatives are `pad_mode: clamp` (repeat the last frame) and `pad`
-  # (zeros).
+  # (zeros). The reversed protocols test the arrow of time (S3D-G, Table 1).
   all_frames_250: {num_clips: all_frames, min_frames: 250}
   all_frames_250_reversed: {num_clips: all_frames, min_frames: 250, reverse: true}
   all_frames_64: {num_clips: all_frames, min_frames: 64, max_frames: 64}

@@ -94,7 +94,7 @@ MISTAKES: list[tuple[dict[str, Any], str, tuple[str, ...]]] = [
     (demo(teacher="teacher_dmo"), "experiments.d3d_demo.teacher", ("`teacher_dmo`", "`teacher_demo`")),
     (demo(recipe="demo_rbg"), "experiments.d3d_demo.recipe", ("`demo_rbg`", "`demo_rgb`")),
     (demo(dataset="kinetic400"), "experiments.d3d_demo.dataset", ("`kinetic400`", "`kinetics400`")),
-    (demo(frame_format="short64"), "experiments.d3d_demo.frame_format", ("`short64`", "`short64_8fps`")),
+    (demo(frame_format="short64"), "experiments.d3d_demo.frame_format", ("`short64`", "`short64_native`")),
     (demo(protocols=["two_clip"]), "experiments.d3d_demo.protocols", ("`two_clip`", "`two_clips`")),
     (demo(model={"name": "s3dg_slm"}), "experiments.d3d_demo.model.name", ("`s3dg_slm`", "`s3dg_slim`")),
     ({"experiments": {"teacher_demo": {"motion": "tvl1_smal"}}}, "motion", ("`tvl1_smal`", "`tvl1_small`")),
@@ -147,7 +147,11 @@ MISTAKES: list[tuple[dict[str, Any], str, tuple[str, ...]]] = [
         "motions.flow_edges.parameters.source_parameters",
         ("`iterations`",),
     ),
-    (demo(frame_format="short64_8fps"), "experiments.d3d_demo.frame_format", ("8", "teacher_demo")),
+    (
+        demo(frame_format="short64_8fps") | {"frame_formats": {"short64_8fps": {"short_side": 64, "fps": 8.0}}},
+        "experiments.d3d_demo.frame_format",
+        ("8", "teacher_demo"),
+    ),
     (
         one("teacher_demo", motion="raft_back5"),
         "experiments.teacher_demo.motion",
