@@ -31,7 +31,7 @@ _ava: &ava
   stage: finetune
   dataset: ava
   frame_format: short320_30fps
-  model: &slow {name: modist_r50, options: {dilated_res5: true}}
+  model: {name: modist_r50, options: {dilated_res5: true}}
   recipe: ava
   # These box settings come from the same PySlowFast config as the schedule.
   objective: {name: detection, endpoint: res5, training_boxes: {proposals: persons, min_score: 0.9}}

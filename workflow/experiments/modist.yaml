@@ -7,7 +7,7 @@
 _demo: &demo
   dataset: synthetic_long
   frame_format: short64_native
-  model: &small {name: modist_r18, options: {width: 16, zero_init_final_norm: false}}
+  model: {name: modist_r18, options: {width: 16, zero_init_final_norm: false}}
 
 modist_demo:
   <<: *demo
@@ -16,7 +16,7 @@ modist_demo:
   motion: flow_edges_small
   recipe: demo_modist
   protocols: []
-  objective: &demo_objective
+  objective:
     name: modist
     bank_size: 240
     hidden_width: null
