@@ -6,7 +6,7 @@ from typing import Self
 
 import numpy as np
 
-from flowdistill.temporal.events import Event, Span
+from flowdistill.temporal.events import Event, Span, is_within
 from flowdistill.temporal.observation import Observation
 from flowdistill.temporal.segmentation import segments
 from pipeline_lib.datasets.reserved_labels import BACKGROUND
@@ -83,7 +83,7 @@ class Timeline:
         """A mask (T,) of the rows that fall within ``missing`` time."""
         if not self.missing:
             return np.zeros(len(self.probabilities), bool)
-        return np.asarray(np.searchsorted(np.ravel(self.missing), self.times, side="right") % 2 == 1)
+        return is_within(self.missing, self.times)
 
     @property
     def active(self) -> np.ndarray:
