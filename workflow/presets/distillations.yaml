@@ -34,7 +34,7 @@ distillations:
     train_fraction: 0.2
     unlabeled: true
     frame_format: short48_native
-    overrides: {steps: 600, sampling: {short_side: null, resize: [48, 48], area: [0.7, 1.0]}}
+    overrides: {steps: 500, sampling: {short_side: null, resize: [48, 48], area: [0.7, 1.0]}}
 
 experiments:
   # The recipe's minimum of 60 steps would be 24 epochs of so few videos.
