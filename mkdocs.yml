@@ -39,7 +39,7 @@ nav:
   - Your own videos:
       - Tutorials: [fit.md, timelines.md]
       - How-to guides: [labels.md, runs.md, sharing.md]
-      - Reference: [timelines-reference.md]
+      - Reference: [timelines-reference.md, fit-results.md]
   - Labeling and studies:
       - Tutorials: [review.md, study.md]
       - Reference: [sheet.md, review-reference.md, measures.md, study-results.md]
