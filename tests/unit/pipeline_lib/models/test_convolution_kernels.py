@@ -76,6 +76,8 @@ def check_shipped_convolutions() -> None:
     assert len(layers) > 100
     for layer in layers:
         layer.to_empty(device="cpu").reset_parameters()
+        # The motion encoder is frozen in `motion_fisher`, but its pretraining needs the gradients of the same shapes.
+        layer.requires_grad_()
         size = (6, 8, 8) if layer.weight.numel() < 20_000 else (2, 4, 4)
         assert_matches_float64(layer, size[-len(layer.kernel_size) :])
         layer.to("meta")
