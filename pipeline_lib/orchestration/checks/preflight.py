@@ -311,9 +311,11 @@ class Preflight:
         for subsets in self._needed_subsets(job):
             usable = [split for split in replicate.trained.splits if _num_videos(summary, split, subsets)]
             if replicate.split not in usable:
-                alternative = f", or set experiments.{replicate.experiment}.splits to {usable}" if usable else ""
+                # The message is the same for all experiments and splits, so that it is shown only once.
+                empty = ", ".join(str(split) for split in replicate.trained.splits if split not in usable)
+                alternative = f", use fewer folds, or set the experiments' `splits` to {usable}" if usable else ""
                 yield (
-                    f"{replicate.dataset} has no usable video in the {subsets[0]} subset of split {replicate.split}. "
+                    f"{replicate.dataset} has no usable video in the {subsets[0]} subset of split {empty}. "
                     f"Add such videos to the annotations and folders of {dataset_key}{alternative}. "
                     f"`{suggest('data', 'check', self.layout.manifest_folder(replicate.dataset), with_config=False)}` "
                     "lists what is missing."

@@ -210,7 +210,7 @@ class Invocation:
                 mark_stopped(self.plan.layout, name, token.name)
         self._clean_up()
         log_message(
-            "Some jobs did not finish. Completed work has been kept, so you can run the same command again to resume."
+            "Some jobs did not finish. Completed work is kept, so the same command resumes once any error is fixed."
         )
         # The kernel's OOM killer leaves nothing in the job's log. After an interrupt, this process kills slow jobs.
         logs = (Path(name).read_text(encoding="utf-8", errors="replace") for name in snakemake_logs)
