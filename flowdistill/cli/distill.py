@@ -3,6 +3,7 @@
 import logging
 import math
 import tempfile
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Literal
 
@@ -90,8 +91,8 @@ def distill(
     from flowdistill.workflow.distill_config import updated_config
     from flowdistill.workflow.terminal import check_snakemake_options
     from pipeline_lib.config.data import check_data
-    from pipeline_lib.datasets.annotation_files import read_listing
     from pipeline_lib.datasets.schema import TEST
+    from pipeline_lib.manifest.build import read_configured_listing
     from pipeline_lib.orchestration.load_config import nested
 
     if context.args and not context.args[0].startswith("-"):
@@ -133,7 +134,7 @@ def distill(
     if init_from is not None:
         _check_checkpoint(plan)
     check_data(str(folder.path), [DATASET], plan.configuration.datasets)
-    listing = read_listing(plan.configuration.datasets[DATASET])
+    listing = read_configured_listing(DATASET, plan.configuration.datasets[DATASET])
     has_test_subset = any(TEST in video.subsets for video in listing.videos)
     if has_test_subset and ("distillations", DATASET, "subset") not in plan.sources.origins:
         text = updated_config(folder, new_source, videos, [*changes, {"distillations": {DATASET: {"subset": TEST}}}])
@@ -229,6 +230,7 @@ def _run(folder: "DistillFolder", text: str, without_options: str, settings: lis
 
     A dry run keeps them only if nothing has been trained yet, so that it never makes a model stale.
     """
+    from flowdistill.runs.distill_folder import DATASET
     from flowdistill.workflow.distill_config import write_config
     from pipeline_lib.orchestration.runtime.flags import read_flags
 
@@ -237,7 +239,12 @@ def _run(folder: "DistillFolder", text: str, without_options: str, settings: lis
         statuses = folder.path.glob("output*/.jobs/experiments/*/*/*/status.json")
         return {(path, path.stat().st_mtime_ns) for path in statuses}
 
+    def manifest() -> bytes | None:
+        summary = folder.layout.summary(DATASET)
+        return summary.read_bytes() if summary.is_file() else None
+
     earlier_trainings = trainings()
+    earlier_manifest = manifest()
     write_config(folder.config_file, text)
     logger.info(f"The configuration is in {folder.config_file}.")
     has_failed = False
@@ -257,6 +264,10 @@ def _run(folder: "DistillFolder", text: str, without_options: str, settings: lis
             if not earlier_trainings and not is_preview:
                 folder.layout.presets().unlink(missing_ok=True)
             logger.info("No training has started, so the options of this command were not saved.")
+
+        # Most refusals come after the manifest has been rebuilt, which would leave the trained models stale.
+        if is_refused and earlier_trainings and manifest() != earlier_manifest and text != without_options:
+            workflow.run_folder(replace(folder, part="manifest"), [], settings, forwarded)
 
 
 def _numbers(option: str, text: str | None, kind: type[int | float]) -> list[Any] | None:

@@ -134,20 +134,25 @@ def _check_synthetic(dataset: DatasetConfig) -> None:
                     raise CorruptFileError(path, f"it is not the file that {SYNTHETIC} names")
 
 
-def list_videos(name: str, dataset: DatasetConfig) -> tuple[Listing, list[ListedVideo]]:
-    """Read the annotations, mark unusable videos, apply the filter and sort by id."""
-    check_data(f"The manifest of {name}", [name], {name: dataset})
-    _check_synthetic(dataset)
+def read_configured_listing(name: str, dataset: DatasetConfig) -> Listing:
+    """Read the annotations of a dataset of the workflow. An error names the keys that can fix it."""
     try:
-        listing = read_listing(dataset)
+        return read_listing(dataset)
     except UserError as error:
         # The reader of tables also serves the commands, whose options it names.
         if "--columns" not in str(error) and "--classes" not in str(error):
             raise
         raise UserError(
-            f"{error}\nIn a configuration file, `--columns ROLE=NAME` is `columns: {{ROLE: NAME}}`, and "
-            f"`--classes A,B` is `classes: [A, B]`, both under datasets.{name}. Write '' for an empty NAME."
+            f"{error}\nThose are options of `fit`. Here, set `datasets.{name}.columns.ROLE=NAME` or "
+            f"`datasets.{name}.classes=[A,B]`, with --set or in a configuration file, where an empty NAME is ''."
         ) from error
+
+
+def list_videos(name: str, dataset: DatasetConfig) -> tuple[Listing, list[ListedVideo]]:
+    """Read the annotations, mark unusable videos, apply the filter and sort by id."""
+    check_data(f"The manifest of {name}", [name], {name: dataset})
+    _check_synthetic(dataset)
+    listing = read_configured_listing(name, dataset)
     videos = clean_listing(name, listing, dataset.num_splits)
 
     settings = dataset.filter

@@ -101,6 +101,9 @@ def test_a_table_gives_a_student_that_is_deployed_moved_and_updated(folder: Path
     config = elsewhere / "run/distill.yaml"
     saved = config.read_text()
     distill(elsewhere, "run", "--seeds", "1", "--dry-run")
+    # Only the new manifest shows that one class is left, and the refusal must not leave that manifest behind.
+    distill(elsewhere, "run", "--set", "datasets.mine.filter.largest_classes=1", status=1)
+    assert "stale" not in flowdistill(elsewhere, "status", "run")
     assert config.read_text() == saved
     config.write_text(saved + "experiments: {distill_mine_teacher: {overrides: {dropout: 0.1}}}\n")
     assert "stale" in flowdistill(folder, "predict", "elsewhere/run", videos[0])

@@ -88,3 +88,12 @@ def test_a_folder_from_somebody_else_runs_no_code(folder: DistillFolder, command
     with pytest.raises(UserError, match="flowdistill trust"):
         run(command.split())
     assert not Path("executed").exists()
+
+
+def test_the_advice_on_a_missing_column_works(folder: DistillFolder) -> None:
+    rows = [f"{path},{path.parent.name}" for path in sorted(Path("clips").glob("*/*"))]
+    Path("labels.csv").write_text("\n".join(["path,what", *rows]))
+    command = ["distill", "labels.csv", "-o", str(folder.path), "--dry-run"]
+    with pytest.raises(UserError, match=r"datasets\.mine\.columns\.ROLE=NAME"):
+        run(command)
+    assert run([*command, "--set", "datasets.mine.columns.label=what"]) == 0
