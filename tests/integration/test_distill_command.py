@@ -56,6 +56,15 @@ def weights_files(folder: Path) -> dict[str, int]:
     return {path.parts[-3].removeprefix("distill_mine_"): path.stat().st_mtime_ns for path in paths}
 
 
+def test_empty_folds_are_reported_once_and_before_any_training(folder: Path) -> None:
+    table = pd.read_csv(folder / "clips.csv")[["path", "label"]]
+    table.assign(group=list("abcabcabca")).to_csv(folder / "clips.csv", index=False)
+    text = distill(folder, "clips.csv", "-o", "run", "--folds", "5", status=1)
+    (error,) = [line for line in text.splitlines() if "no usable video" in line]
+    assert "4, 5" in error
+    assert not weights_files(folder)
+
+
 def test_a_table_gives_a_student_that_is_deployed_moved_and_updated(folder: Path) -> None:
     text = distill(
         folder, "clips.csv", "-o", "run", "--epochs", "30", "--set", "datasets.mine.num_shards=1", "--device", "cpu"
