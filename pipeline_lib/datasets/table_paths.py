@@ -3,6 +3,7 @@
 import itertools
 import os
 from collections.abc import Iterator, Sequence
+from functools import cached_property
 from pathlib import Path, PurePosixPath, PureWindowsPath
 
 from pipeline_lib.config.data import DatasetConfig
@@ -78,7 +79,35 @@ class TableIndex(FileIndex):
     def find(self, name: str, labels: Sequence[str] = ()) -> str | None:
         """Find a video as ``FileIndex.find`` does, unless it is ``relocated`` or its path leads to it from a table."""
         files = (self._paths.get(normalize_path(f"{base}/{name}")) for base in self.bases)
-        return self.relocated(name) or next(filter(None, files), None) or super().find(name, labels)
+        file = self.relocated(name) or next(filter(None, files), None) or super().find(name, labels)
+        if file is not None:
+            return file
+
+        # A table and a root may spell the same folder differently, for example through a symbolic link.
+        path = self._on_disk(name)
+        if path is None or path.parent not in self._indexed_folders:
+            return None
+        return self._paths.get(f"{self._indexed_folders[path.parent]}/{path.name}")
+
+    def outside_roots(self, names: Sequence[str]) -> list[Path]:
+        """Return the absolute paths of the videos that exist where their table says, but below none of the roots."""
+        roots = [Path(root).resolve() for root in self.roots]
+        paths = filter(None, map(self._on_disk, names))
+        return [path for path in paths if not any(map(path.is_relative_to, roots))]
+
+    def _on_disk(self, name: str) -> Path | None:
+        """Return the existing path that a name leads to from a table, with its folder resolved."""
+        for base in self.bases:
+            path = Path(base, name)
+            if os.path.exists(path):  # noqa: PTH110 (Path.exists raises for a folder that cannot be searched)
+                return path.parent.resolve() / path.name
+        return None
+
+    @cached_property
+    def _indexed_folders(self) -> dict[Path, str]:
+        """Map each resolved folder to its spelling in the index."""
+        folders = sorted({file.rpartition("/")[0] for file in self.files()})
+        return {Path(folder).resolve(): folder for folder in folders}
 
     def refuse_ambiguous(self, videos: Sequence[ListedVideo]) -> None:
         """Raise ``UserError`` if a path is only the end of several files' paths, and the class does not decide."""

@@ -2,6 +2,7 @@
 
 import hashlib
 import json
+import os
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from operator import attrgetter
@@ -43,6 +44,7 @@ from pipeline_lib.manifest.summarize import (
     UNMATCHED,
 )
 from pipeline_lib.utils.errors import UserError, counted, first_few
+from pipeline_lib.utils.platforms import shell_command
 from pipeline_lib.video.content import printable
 from pipeline_lib.video.ffmpeg import SOURCE_KEYS
 from pipeline_lib.video.flow_folders import FRAMES, flow_digest, is_same_rate, list_outputs, recorded_fps
@@ -208,10 +210,19 @@ def check_recorded_rates(name: str, videos: Iterable[ListedVideo], dataset: Data
 
 
 def unmatched_findings(listing: Listing, videos: Sequence[ListedVideo], index: FileIndex) -> list[Finding]:
-    """Warn if videos are missing while other files match no row, which suggests a different naming scheme."""
+    """Warn if missing videos lie outside the searched folders, or if other files match no row."""
     missing = [video.names[0] for video in videos if not video.path and not video.reason]
     if not missing:
         return []
+
+    outside = index.outside_roots(missing) if isinstance(index, TableIndex) else []
+    if outside:
+        folder = os.path.commonpath([path.parent for path in outside if path.anchor == outside[0].anchor])
+        found = f"The searched folders leave out {counted(len(outside), 'existing video')}, such as {outside[0]}."
+        option = shell_command(["--videos", folder])
+        advice = f"Add their folder to the dataset's `videos`, or pass `{option}` if it holds all the videos."
+        return [Finding(UNMATCHED, "warning", printable(found), 0, "They count as missing.", printable(advice))]
+
     # The files of videos that the filter has dropped do match a row.
     is_filtered = len(videos) < len(listing.videos)
     matched = set(match(listing.videos, index) if is_filtered else (video.path for video in videos))
