@@ -48,3 +48,23 @@ def test_the_advice_on_videos_outside_the_searched_folders_works() -> None:
         assert_found_in("tables")
     (folder,) = re.findall(r"--videos ([^`]+)`", str(caught.value))
     assert_found_in(folder)
+
+
+def test_another_folder_is_not_suggested_for_deleted_videos() -> None:
+    for label in LABELS:
+        Path(f"clips/{label}/a.mp4").unlink()
+
+    with pytest.raises(UserError, match="missing") as caught:
+        assert_found_in("tables")
+    assert "--videos" not in str(caught.value)
+
+
+def test_another_folder_is_not_suggested_for_files_with_an_unknown_suffix() -> None:
+    for label in LABELS:
+        Path(f"clips/{label}/a.mp4").rename(f"clips/{label}/a.unknown")
+    table = Path("tables/labels.csv")
+    table.write_text(table.read_text().replace(".mp4", ".unknown"))
+
+    with pytest.raises(UserError, match="missing") as caught:
+        assert_found_in("clips")
+    assert "--videos" not in str(caught.value)
