@@ -31,7 +31,8 @@ from flowdistill.labels.scan import Kind, read_dataset, with_edits
 from flowdistill.labels.source import LabelSource
 from flowdistill.labels.summary import describe_labels, label_warnings
 from flowdistill.runs.layout import FUSION, FUSION_REPORT, RunLayout
-from flowdistill.runs.options import FitOptions, absolute_path
+from flowdistill.runs.options import FitOptions
+from flowdistill.runs.paths import absolute_path
 from flowdistill.runs.spec import FitSpec, run_layout
 from pipeline_lib.artifacts.atomic import write_bytes
 from pipeline_lib.artifacts.checksums import CorruptFileError, file_digest

@@ -23,15 +23,8 @@ from flowdistill.labels.source import CONFLICT_CHECK
 from flowdistill.runs import trust
 from flowdistill.runs.dataset import FitDataset
 from flowdistill.runs.layout import FUSION, FUSION_REPORT, HEADER, RunLayout
-from flowdistill.runs.options import (
-    FitOptions,
-    KnownVideo,
-    LastFit,
-    absolute_path,
-    read_options,
-    stored_path,
-    write_options,
-)
+from flowdistill.runs.options import FitOptions, KnownVideo, LastFit, read_options, write_options
+from flowdistill.runs.paths import absolute_path, stored_path
 from flowdistill.runs.spec import BACKBONE_ALIASES, FitSpec, run_layout
 from flowdistill.temporal.regions import parse_regions, write_regions
 from pipeline_lib.artifacts.atomic import write_bytes

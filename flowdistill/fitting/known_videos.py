@@ -3,7 +3,8 @@
 from pathlib import Path
 
 from flowdistill.labels.listing import listed_recordings
-from flowdistill.runs.options import FitOptions, KnownVideo, LastFit, absolute_path, path_resolver
+from flowdistill.runs.options import FitOptions, KnownVideo, LastFit, path_resolver
+from flowdistill.runs.paths import absolute_path
 from flowdistill.runs.spec import FitSpec
 from pipeline_lib.artifacts.layout import MANIFEST
 from pipeline_lib.artifacts.tables import read_table

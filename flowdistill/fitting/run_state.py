@@ -22,7 +22,8 @@ from flowdistill.labels.scan import label_files, scan_dataset
 from flowdistill.labels.source import LabelSource
 from flowdistill.runs.dataset import FitDataset
 from flowdistill.runs.layout import FUSION, RunLayout
-from flowdistill.runs.options import FitOptions, LastFit, absolute_path, parse_options, path_resolver, read_options
+from flowdistill.runs.options import FitOptions, LastFit, parse_options, path_resolver, read_options
+from flowdistill.runs.paths import absolute_path
 from flowdistill.runs.spec import EncoderRecord, FeatureRequest, FitSpec, Footage
 from flowdistill.temporal.regions import read_regions
 from pipeline_lib.artifacts.atomic import write_bytes

@@ -17,7 +17,8 @@ from flowdistill.fitting.report import evaluations
 from flowdistill.fitting.run_state import RunState
 from flowdistill.inference.encoder_plugins import load_encoder_plugins
 from flowdistill.runs.layout import FUSION, FUSION_PREDICTIONS, FUSION_REPORT, FUSION_RESULTS
-from flowdistill.runs.options import FitOptions, stored_path
+from flowdistill.runs.options import FitOptions
+from flowdistill.runs.paths import stored_path
 from flowdistill.runs.spec import BACKBONE_ALIASES, FitSpec, encoder_names
 from pipeline_lib.artifacts.atomic import write_bytes, write_json
 from pipeline_lib.artifacts.checksums import CorruptFileError, digest, file_digest

@@ -30,7 +30,7 @@ from flowdistill.frames import reader, repeats, silhouettes, views
 from flowdistill.inference import averaging, hmm
 from flowdistill.inference.adapters import Adapter, ClipAdapter, EventAdapter, ViewAdapter
 from flowdistill.inference.native import LIBRARIES, NativeExport, export_native, run_script
-from flowdistill.runs.options import stored_path
+from flowdistill.runs.paths import stored_path
 from pipeline_lib.artifacts.atomic import publish, unshare, write_bytes
 from pipeline_lib.artifacts.evaluations import was_computed_from
 from pipeline_lib.artifacts.layout import METRICS, Layout

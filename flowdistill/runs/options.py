@@ -4,7 +4,6 @@ The file holds only what the user chose. Everything else is inferred again by ev
 fresh one. Paths are absolute in memory and relative to the run on disk, so a project can be moved or copied.
 """
 
-import os
 import textwrap
 from collections.abc import Callable, Mapping
 from contextlib import suppress
@@ -15,6 +14,7 @@ import yaml
 from pydantic import ConfigDict, Field, ValidationError
 
 from flowdistill.runs.layout import HEADER, RunLayout
+from flowdistill.runs.paths import AmbiguousMoveError, absolute_path, base_folder, resolver, stored_path
 from flowdistill.runs.spec import run_layout
 from flowdistill.runs.trust import check_plugins
 from flowdistill.temporal.regions import Region
@@ -22,8 +22,7 @@ from pipeline_lib.artifacts.atomic import write_bytes
 from pipeline_lib.config.base import Section
 from pipeline_lib.config.merge import read_yaml
 from pipeline_lib.utils.errors import UserError, nearest
-from pipeline_lib.utils.platforms import relative_path, shell_command
-from pipeline_lib.utils.storage import as_path, is_remote
+from pipeline_lib.utils.platforms import shell_command
 
 EXCLUDE_FROM_FINGERPRINT = True
 
@@ -106,6 +105,12 @@ class FitOptions(Section):
         """The plug-ins without the files that are missing, for which the user can name a new location."""
         return [source for source in self.plugins if not source.endswith(".py") or Path(source).is_file()]
 
+    @property
+    def paths(self) -> list[str]:
+        """The values that may be paths."""
+        values = [self.labels, *self.more_labels, self.videos, self.regions, self.sheet, self.backbone, *self.plugins]
+        return list(filter(None, values))
+
     def map_paths(self, convert: Callable[[str], str]) -> Self:
         """Return a copy in which ``convert`` has been applied to every path."""
         paths = self.model_dump(include={"labels", "videos", "regions", "sheet"}, exclude_none=True)
@@ -157,35 +162,28 @@ class LastFit(Section):
         write_bytes(RunLayout(run).last_fit(), self.model_dump_json(indent=1).encode())
 
 
-def absolute_path(path: str | Path, start: Path = Path()) -> str:
-    """Make a path absolute, with forward slashes. Links are not resolved, since the labels may name paths below one."""
-    if is_remote(path):
-        return str(as_path(path))
-    return Path(os.path.normpath((start / Path(path).expanduser()).absolute())).as_posix()
+def stored_options(run: Path) -> FitOptions:
+    """Read the options of a run as they are written, with relative paths."""
+    config = RunLayout(run.absolute()).config()
+    return FitOptions.parse(read_yaml(config), f"{config}: ")
 
 
-def stored_path(path: str | Path, run: Path) -> str:
-    """Express a path relative to a run, with forward slashes. URLs and paths on another drive stay absolute."""
-    if is_remote(path):
-        return str(path)
-    relative = relative_path(path, run)
-    # The prefix distinguishes the folder of a backbone from a name on the Hub.
-    return relative if relative.startswith("..") or Path(relative).is_absolute() else f"./{relative}"
+def find_base(run: Path, last: LastFit) -> Path:
+    """Return the ``base_folder`` of a run, judging by all the files that its options and its last fit name."""
+    if last.folder in ("", run.as_posix()):
+        return run
+    paths = stored_options(run).paths if RunLayout(run).config().is_file() else []
+    return base_folder(run, Path(last.folder), [*paths, *last.label_files, *last.files])
 
 
 def path_resolver(run: Path) -> Callable[[str], str]:
     """Return a function that makes a run's stored paths absolute, whether or not the files were moved with the run."""
-    former_folder = Path(LastFit.read(run).folder or run)
-
-    def resolve(stored: str) -> str:
-        path = absolute_path(stored, run)
-        if stored.startswith("..") and not Path(path).exists():
-            former_path = absolute_path(stored, former_folder)
-            if Path(former_path).exists():
-                return former_path
-        return path
-
-    return resolve
+    base = run = Path(absolute_path(run))
+    last = LastFit.read(run)
+    # Only the commands that read the labels have to stop. The model is usable wherever it is.
+    with suppress(AmbiguousMoveError):
+        base = find_base(run, last)
+    return resolver(run, Path(last.folder or run), base)
 
 
 def refuse_edit_log(run: Path) -> None:
@@ -208,10 +206,8 @@ def read_options(run: Path) -> FitOptions | None:
 
 def parse_options(run: Path) -> FitOptions:
     """Read the options of a run without checking its links. Use ``read_options`` unless you write nothing."""
-    layout = RunLayout(run.absolute())
-    refuse_edit_log(layout.run)
-    values = read_yaml(layout.config())
-    return FitOptions.parse(values, f"{layout.config()}: ").map_paths(path_resolver(run))
+    refuse_edit_log(run.absolute())
+    return stored_options(run).map_paths(path_resolver(run))
 
 
 def write_options(run: Path, options: FitOptions) -> None:

@@ -17,15 +17,8 @@ from flowdistill.labels.paths import VideoIndex, checksums, pair_paths, shared_t
 from flowdistill.labels.timed_tables import EXPORT_COLUMN, video_beside
 from flowdistill.runs.dataset import Whereabouts
 from flowdistill.runs.layout import RunLayout
-from flowdistill.runs.options import (
-    FitOptions,
-    KnownVideo,
-    LastFit,
-    absolute_path,
-    path_resolver,
-    read_options,
-    stored_path,
-)
+from flowdistill.runs.options import FitOptions, KnownVideo, LastFit, path_resolver, read_options
+from flowdistill.runs.paths import absolute_path, stored_path
 from flowdistill.study.codings.export import describe_video
 from flowdistill.study.codings.file_format import CodedVideo, CodingRecord, VideoRecord
 from flowdistill.study.codings.store import CodingStore
@@ -166,14 +159,7 @@ class VideoHistory:
         self._last = LastFit.read(run)
         source = as_path(options.videos or options.labels)
         self._root = source.parent if source.is_file() else source
-        resolve_anywhere = path_resolver(run)
-
-        def resolve(stored: str) -> str:
-            # A video that a copy of the project lacks is missing, even if the original project still has it.
-            path = absolute_path(stored, run)
-            is_here = is_remote(path) or Path(path).is_relative_to(self._root) or Path(path).parent.is_dir()
-            return path if is_here else resolve_anywhere(stored)
-
+        resolve = path_resolver(run)
         self._label_files = list(map(resolve, self._last.label_files))
         self._known = {resolve(path): video for path, video in self._last.files.items()}
         self._moved = {resolve(old): resolve(new) for old, new in self._last.moved.items()}

@@ -12,7 +12,7 @@ import numpy as np
 from flowdistill.fitting.arguments import PendingSources
 from flowdistill.fitting.run_state import RunState
 from flowdistill.labels import scan
-from flowdistill.runs.options import absolute_path
+from flowdistill.runs.paths import absolute_path
 from flowdistill.runs.spec import FitSpec
 from flowdistill.study.extension import StudyExtension
 from flowdistill.study.review.session import Session

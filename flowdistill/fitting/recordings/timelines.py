@@ -25,7 +25,7 @@ from flowdistill.fitting.recordings.steps import Steps, split_steps
 from flowdistill.fitting.timeline_report import HeldOutSpan, summarize, timelines_report
 from flowdistill.frames.views import PAIRS_PER_STEP
 from flowdistill.inference import hmm
-from flowdistill.runs.options import stored_path
+from flowdistill.runs.paths import stored_path
 from flowdistill.runs.spec import CHANGED_PIXELS, FitSpec
 from flowdistill.runs.timeline_table import timelines_table
 from flowdistill.temporal.agreement_scores import SPLIT_BY_TIME

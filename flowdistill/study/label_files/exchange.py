@@ -7,7 +7,7 @@ from pathlib import Path
 
 from flowdistill.labels.paths import VideoIndex, checksums, shared_tail
 from flowdistill.runs.dataset import Whereabouts
-from flowdistill.runs.options import absolute_path
+from flowdistill.runs.paths import absolute_path
 from flowdistill.study.codings.marks import Marks
 from flowdistill.study.codings.recordings import describe_difference
 from flowdistill.study.label_files.coders import fill_coding
