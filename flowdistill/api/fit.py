@@ -32,7 +32,6 @@ from flowdistill.labels.source import LabelSource
 from flowdistill.labels.summary import describe_labels, label_warnings
 from flowdistill.runs.layout import FUSION, FUSION_REPORT, RunLayout
 from flowdistill.runs.options import FitOptions
-from flowdistill.runs.paths import absolute_path
 from flowdistill.runs.spec import FitSpec, run_layout
 from pipeline_lib.artifacts.atomic import write_bytes
 from pipeline_lib.artifacts.checksums import CorruptFileError, file_digest
@@ -41,6 +40,7 @@ from pipeline_lib.artifacts.tables import read_table
 from pipeline_lib.manifest.summarize import findings_text, read_findings
 from pipeline_lib.utils import cpu
 from pipeline_lib.utils.errors import TooFewLabels, UserError
+from pipeline_lib.utils.paths import absolute_path
 from pipeline_lib.utils.platforms import check_not_in_use, check_path_length, require_posix, shell_command
 from pipeline_lib.utils.storage import as_path
 

@@ -24,12 +24,12 @@ from flowdistill.runs import trust
 from flowdistill.runs.dataset import FitDataset
 from flowdistill.runs.layout import FUSION, FUSION_REPORT, HEADER, RunLayout
 from flowdistill.runs.options import FitOptions, KnownVideo, LastFit, read_options, write_options
-from flowdistill.runs.paths import absolute_path, stored_path
 from flowdistill.runs.spec import BACKBONE_ALIASES, FitSpec, run_layout
 from flowdistill.temporal.regions import parse_regions, write_regions
 from pipeline_lib.artifacts.atomic import write_bytes
 from pipeline_lib.manifest.summarize import read_findings
 from pipeline_lib.utils.errors import UserError, nearest
+from pipeline_lib.utils.paths import absolute_path, stored_path
 from pipeline_lib.utils.platforms import relative_path
 from pipeline_lib.utils.storage import as_path, is_remote
 

@@ -4,12 +4,12 @@ from pathlib import Path
 
 from flowdistill.labels.listing import listed_recordings
 from flowdistill.runs.options import FitOptions, KnownVideo, LastFit, path_resolver
-from flowdistill.runs.paths import absolute_path
 from flowdistill.runs.spec import FitSpec
 from pipeline_lib.artifacts.layout import MANIFEST
 from pipeline_lib.artifacts.tables import read_table
 from pipeline_lib.datasets.schema import UNLABELED
 from pipeline_lib.utils.errors import UserError
+from pipeline_lib.utils.paths import absolute_path
 from pipeline_lib.utils.storage import as_path
 from pipeline_lib.video.content import read_shard_list
 

@@ -23,7 +23,6 @@ from flowdistill.labels.source import LabelSource
 from flowdistill.runs.dataset import FitDataset
 from flowdistill.runs.layout import FUSION, RunLayout
 from flowdistill.runs.options import FitOptions, LastFit, parse_options, path_resolver, read_options
-from flowdistill.runs.paths import absolute_path
 from flowdistill.runs.spec import EncoderRecord, FeatureRequest, FitSpec, Footage
 from flowdistill.temporal.regions import read_regions
 from pipeline_lib.artifacts.atomic import write_bytes
@@ -36,6 +35,7 @@ from pipeline_lib.config.errors import parsed
 from pipeline_lib.datasets.matching import FileIndex
 from pipeline_lib.utils import cpu
 from pipeline_lib.utils.errors import UserError
+from pipeline_lib.utils.paths import absolute_path
 from pipeline_lib.utils.storage import as_path, is_remote
 from pipeline_lib.video.content import file_identity, read_shard_list
 

@@ -18,7 +18,6 @@ from flowdistill.fitting.run_state import RunState
 from flowdistill.inference.encoder_plugins import load_encoder_plugins
 from flowdistill.runs.layout import FUSION, FUSION_PREDICTIONS, FUSION_REPORT, FUSION_RESULTS
 from flowdistill.runs.options import FitOptions
-from flowdistill.runs.paths import stored_path
 from flowdistill.runs.spec import BACKBONE_ALIASES, FitSpec, encoder_names
 from pipeline_lib.artifacts.atomic import write_bytes, write_json
 from pipeline_lib.artifacts.checksums import CorruptFileError, digest, file_digest
@@ -31,6 +30,7 @@ from pipeline_lib.config.registry import PLUGINS
 from pipeline_lib.models.io import save_weights
 from pipeline_lib.utils.errors import TooFewLabels, UserError, nearest
 from pipeline_lib.utils.gpu import usable_gpus
+from pipeline_lib.utils.paths import stored_path
 
 logger = logging.getLogger(__name__)
 

@@ -30,7 +30,6 @@ from flowdistill.frames import reader, repeats, silhouettes, views
 from flowdistill.inference import averaging, hmm
 from flowdistill.inference.adapters import Adapter, ClipAdapter, EventAdapter, ViewAdapter
 from flowdistill.inference.native import LIBRARIES, NativeExport, export_native, run_script
-from flowdistill.runs.paths import stored_path
 from pipeline_lib.artifacts.atomic import publish, unshare, write_bytes
 from pipeline_lib.artifacts.evaluations import was_computed_from
 from pipeline_lib.artifacts.layout import METRICS, Layout
@@ -44,6 +43,7 @@ from pipeline_lib.models.layers import PaddedConv3d, PaddedMaxPool3d
 from pipeline_lib.utils import errors
 from pipeline_lib.utils.caches import can_be_written
 from pipeline_lib.utils.errors import UserError
+from pipeline_lib.utils.paths import stored_path
 from pipeline_lib.utils.safe_load import parse_json
 from pipeline_lib.utils.text import load_template
 from pipeline_lib.video import timing

@@ -14,7 +14,6 @@ import yaml
 from pydantic import ConfigDict, Field, ValidationError
 
 from flowdistill.runs.layout import HEADER, RunLayout
-from flowdistill.runs.paths import AmbiguousMoveError, absolute_path, base_folder, resolver, stored_path
 from flowdistill.runs.spec import run_layout
 from flowdistill.runs.trust import check_plugins
 from flowdistill.temporal.regions import Region
@@ -22,6 +21,7 @@ from pipeline_lib.artifacts.atomic import write_bytes
 from pipeline_lib.config.base import Section
 from pipeline_lib.config.merge import read_yaml
 from pipeline_lib.utils.errors import UserError, nearest
+from pipeline_lib.utils.paths import AmbiguousMoveError, absolute_path, base_folder, resolver, stored_path
 from pipeline_lib.utils.platforms import shell_command
 
 EXCLUDE_FROM_FINGERPRINT = True

@@ -18,7 +18,6 @@ from flowdistill.labels.timed_tables import EXPORT_COLUMN, video_beside
 from flowdistill.runs.dataset import Whereabouts
 from flowdistill.runs.layout import RunLayout
 from flowdistill.runs.options import FitOptions, KnownVideo, LastFit, path_resolver, read_options
-from flowdistill.runs.paths import absolute_path, stored_path
 from flowdistill.study.codings.export import describe_video
 from flowdistill.study.codings.file_format import CodedVideo, CodingRecord, VideoRecord
 from flowdistill.study.codings.store import CodingStore
@@ -27,6 +26,7 @@ from flowdistill.temporal.regions import Region, names_video, pair_regions, read
 from pipeline_lib.datasets.annotation_files import csv_rows
 from pipeline_lib.datasets.matching import FileIndex
 from pipeline_lib.utils.errors import UserError, first_few
+from pipeline_lib.utils.paths import absolute_path, stored_path
 from pipeline_lib.utils.platforms import relative_path, user_name
 from pipeline_lib.utils.storage import as_path, is_remote
 

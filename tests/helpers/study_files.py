@@ -12,10 +12,10 @@ import numpy as np
 from flowdistill.fitting.arguments import PendingSources
 from flowdistill.fitting.run_state import RunState
 from flowdistill.labels import scan
-from flowdistill.runs.paths import absolute_path
 from flowdistill.runs.spec import FitSpec
 from flowdistill.study.extension import StudyExtension
 from flowdistill.study.review.session import Session
+from pipeline_lib.utils.paths import absolute_path
 
 SECONDS = 12
 Bout = tuple[str, float, float]

@@ -25,7 +25,6 @@ from flowdistill.fitting.recordings.steps import Steps, split_steps
 from flowdistill.fitting.timeline_report import HeldOutSpan, summarize, timelines_report
 from flowdistill.frames.views import PAIRS_PER_STEP
 from flowdistill.inference import hmm
-from flowdistill.runs.paths import stored_path
 from flowdistill.runs.spec import CHANGED_PIXELS, FitSpec
 from flowdistill.runs.timeline_table import timelines_table
 from flowdistill.temporal.agreement_scores import SPLIT_BY_TIME
@@ -39,6 +38,7 @@ from flowdistill.temporal.events import (
 from flowdistill.temporal.timeline import Timeline
 from pipeline_lib.artifacts.progress import Progress
 from pipeline_lib.utils.errors import TooFewLabels
+from pipeline_lib.utils.paths import stored_path
 
 _SCREENING_REFERENCES = 100
 

@@ -7,7 +7,6 @@ from pathlib import Path
 
 from flowdistill.labels.paths import VideoIndex, checksums, shared_tail
 from flowdistill.runs.dataset import Whereabouts
-from flowdistill.runs.paths import absolute_path
 from flowdistill.study.codings.marks import Marks
 from flowdistill.study.codings.recordings import describe_difference
 from flowdistill.study.label_files.coders import fill_coding
@@ -15,6 +14,7 @@ from flowdistill.temporal.events import Coding, Recording, Row, intersect_spans
 from flowdistill.temporal.regions import Region, pair_regions
 from pipeline_lib.datasets.schema import UNLABELED
 from pipeline_lib.utils.errors import UserError
+from pipeline_lib.utils.paths import absolute_path
 from pipeline_lib.utils.storage import is_remote
 
 

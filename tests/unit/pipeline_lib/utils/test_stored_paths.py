@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from flowdistill.runs.paths import AmbiguousMoveError, base_folder, resolver
+from pipeline_lib.utils.paths import AmbiguousMoveError, base_folder, resolver
 
 LABELS, VIDEO, OUTSIDE = "../labels.csv", "../videos/a.mp4", "../../disk/b.mp4"
 STORED = [LABELS, VIDEO, OUTSIDE, "./sheet.csv"]
