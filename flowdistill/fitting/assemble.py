@@ -14,6 +14,7 @@ from flowdistill.fitting.classifiers.familiarity import fit_detectors
 from flowdistill.fitting.classifiers.targets import evenly_spaced
 from flowdistill.fitting.evaluation import FitEvaluation
 from flowdistill.runs.spec import FeatureSpec, FitSpec, FusedConfig
+from pipeline_lib.loading.training_clips import summarize_clips
 
 _MAX_TIMED_VIDEOS = 3000
 
@@ -63,6 +64,9 @@ def assemble_model(
 
     videos = evenly_spaced(np.unique(model.targets.videos[model.split.train]), _MAX_TIMED_VIDEOS)
     timings = [store.timing(model.targets.ids[video]) for video in videos]
+    durations = [timing.duration for timing in timings]
+    rates = [timing.fps for timing in timings]
+    aspect_ratios = [timing.aspect_ratio for timing in timings]
     config = FusedConfig(
         classes=classes,
         frame_format=spec.frame_format,
@@ -71,9 +75,10 @@ def assemble_model(
         familiarity=tuple(detectors),
         backbone=spec.backbone if "appearance" in names else None,
         int8=spec.int8,
-        window=spec.window or float(np.median([timing.duration for timing in timings])),
-        fps=float(np.median([timing.fps for timing in timings])),
-        aspect_ratios=tuple(sorted({round(timing.aspect_ratio, 2) for timing in timings} - {0})),
+        window=spec.window or float(np.median(durations)),
+        fps=float(np.median(rates)),
+        aspect_ratios=tuple(sorted({round(ratio, 2) for ratio in aspect_ratios} - {0})),
+        training_clips={} if spec.window else summarize_clips(durations, rates, aspect_ratios),
         finds_events=spec.window is not None,
         thresholds=thresholds,
     )

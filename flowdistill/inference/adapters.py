@@ -5,7 +5,6 @@ of which takes one view of the video.
 """
 
 import itertools
-import logging
 import math
 import tempfile
 from abc import ABC, abstractmethod
@@ -25,7 +24,6 @@ from flowdistill.encoders.base import limited_threads
 from flowdistill.encoders.fitted_model import FusedModel
 from flowdistill.encoders.rows import Arrays, RowWriter, StoredRows, stack_rows
 from flowdistill.encoders.store import feature_attributes, find_features, observed_footage, read_timing
-from flowdistill.frames.joined_files import ObservationReader
 from flowdistill.frames.reader import MAX_MISSING_FRACTION, missing_fraction, to_rgb
 from flowdistill.frames.repeats import fill_repeats
 from flowdistill.frames.sliding_windows import Timing, per_region, read_windows
@@ -41,10 +39,11 @@ from flowdistill.frames.views import (
 )
 from flowdistill.inference import hmm
 from flowdistill.inference.averaging import to_probabilities
+from flowdistill.inference.limits import Limits, VideoProperties
 from flowdistill.inference.prediction import Prediction
-from flowdistill.inference.video import Stream, boxes_of, newest, sliding_windows
+from flowdistill.inference.timelines import frame_timeline, trial_reader
+from flowdistill.inference.video import Stream, newest
 from flowdistill.runs.layout import RunLayout
-from flowdistill.temporal.events import Span
 from flowdistill.temporal.observation import Observation
 from flowdistill.temporal.timeline import Timeline
 from pipeline_lib.artifacts.checksums import digest
@@ -56,6 +55,7 @@ from pipeline_lib.loading.batches import input_clip
 from pipeline_lib.loading.eval_clips import ProtocolClips
 from pipeline_lib.loading.index import ClipIndex
 from pipeline_lib.loading.sampling import DEFAULT_FPS, StoredVideo, clip_span, clip_stride
+from pipeline_lib.loading.training_clips import Range, TrainingClips
 from pipeline_lib.motion.base import MotionMethod, create_method
 from pipeline_lib.motion.in_memory import JpegFlow, memory_index
 from pipeline_lib.tasks.base import Forward, pooled_features, video_outputs
@@ -68,8 +68,6 @@ from pipeline_lib.utils.storage import as_path
 from pipeline_lib.video.content import file_identity
 from pipeline_lib.video.in_memory import JpegVideo
 
-logger = logging.getLogger(__name__)
-
 DELAY_STEPS = max(hmm.OFFSETS) + 2
 """The number of later windows needed to predict a step of a stream: all windows that score the step, plus two."""
 _HISTORY_STEPS = 64
@@ -77,6 +75,40 @@ _HISTORY_STEPS = 64
 _BACKLOG_STEPS = 8
 # This factor distinguishes 4:3 from 16:9, but tolerates the variation among hand-drawn regions.
 _MAX_ASPECT_FACTOR = 1.25
+_MAX_FACTOR = 1.5
+# If the training clips are unknown, a video may be twice as long as a clip of Kinetics.
+_DEFAULT_MAX_SECONDS = 20.0
+
+
+def _limits(clips: TrainingClips, sampled_fps: float | None, span: float | None, is_squeezed: bool) -> Limits:
+    """Derive a model's limits from its training clips and from the way in which it samples a video.
+
+    Args:
+        clips: The ranges of the training clips.
+        sampled_fps: The rate at which the model takes frames. None if it counts frames at the video's own rate, so
+            that any other rate changes the apparent speed.
+        span: The duration of the network's input in seconds, or None if that is spread over the whole video.
+        is_squeezed: Whether frames are resized to a fixed shape, as opposed to being cropped.
+    """
+    seconds, fps, aspect_ratio = clips.get("seconds"), clips.get("fps"), clips.get("aspect_ratio")
+    bounds = {"max_seconds": seconds.high * _MAX_FACTOR if seconds else max(_DEFAULT_MAX_SECONDS, 2 * (span or 0))}
+    if seconds or span:
+        bounds["min_seconds"] = min(seconds.low if seconds else math.inf, span or math.inf) / 2
+
+    if sampled_fps:
+        bounds["min_fps"] = min(fps.low if fps else math.inf, sampled_fps) / 2
+    elif fps:
+        bounds["min_fps"] = fps.low / _MAX_FACTOR
+        bounds["max_fps"] = fps.high * _MAX_FACTOR
+
+    if aspect_ratio and is_squeezed:
+        bounds["min_aspect_ratio"] = aspect_ratio.low / _MAX_ASPECT_FACTOR
+        bounds["max_aspect_ratio"] = aspect_ratio.high * _MAX_ASPECT_FACTOR
+    elif aspect_ratio:
+        # A square crop distorts nothing, but it misses more of the frame the further that is from a square.
+        bounds["min_aspect_ratio"] = min(aspect_ratio.low, 1) / _MAX_FACTOR
+        bounds["max_aspect_ratio"] = max(aspect_ratio.high, 1) * _MAX_FACTOR
+    return Limits(**bounds)
 
 
 class Adapter(ABC):
@@ -89,6 +121,8 @@ class Adapter(ABC):
         classes: The class names, in the order of the model's outputs.
         device: The device that the model runs on.
         default_fps: The frame rate to assume for arrays and tensors.
+        frame_format: The size, rate and JPEG quality of the frames that the model takes.
+        training_clips: The duration, frame rate and shape of the training clips, as far as they are known.
         needs_contrast: Whether low-contrast frames make the model unreliable.
     """
 
@@ -98,15 +132,18 @@ class Adapter(ABC):
     classes: tuple[str, ...]
     device: torch.device
     default_fps: float
+    frame_format: FrameFormat
+    training_clips: TrainingClips
     needs_contrast = True
 
+    @property
     @abstractmethod
-    def frame_format(self, fps: float | None, name: str) -> FrameFormat:
-        """Return the frame format for the video ``name``, and warn if its frame rate ``fps`` is too low."""
+    def limits(self) -> Limits:
+        """The durations, frame rates and shapes outside of which a video is flagged."""
 
     @abstractmethod
-    def window(self, fps: float, frame_format: FrameFormat) -> int:
-        """Return the default length of a stream's sliding window, in frames."""
+    def window(self, fps: float) -> float:
+        """Return the default length of a sliding window over frames at this rate, in seconds."""
 
     @abstractmethod
     def protocol(self, num_clips: Any = None, num_crops: Any = None) -> EvalConfig:
@@ -138,89 +175,24 @@ class Adapter(ABC):
     def check_classifier(self) -> None:
         """Raise ``UserError`` if the model does not classify videos."""
 
-    def check_length(self, seconds: float, name: str) -> None:
-        """Warn if the duration of the video ``name`` does not suit the model."""
-
-    def check_shape(self, ratio: float, name: str) -> None:
-        """Warn if the aspect ratio (width / height) of the video ``name`` is unsuitable for the model."""
-
-    def check_window(self, window: float | None) -> None:
-        """Raise ``UserError`` if a stream cannot be cut into windows of this many seconds."""
-
-    def stored_prediction(self, video: object) -> Prediction | None:
+    def stored_prediction(self, video: object) -> tuple[Prediction, VideoProperties] | None:
         """Classify a video from stored features, if there are any."""
         return None
-
-    def stream(self, stream: Stream, every: float, window: float | None, protocol: EvalConfig) -> Iterator[Prediction]:
-        """Classify the sliding windows of a stream, and yield one prediction per window and region.
-
-        Args:
-            stream: The open source.
-            every: Seconds between predictions.
-            window: The window length in seconds, or None for the model's default.
-            protocol: The clips to take from each window.
-        """
-        for (prediction,) in classify_windows([self], [protocol], [stream], every, window):
-            yield prediction
-
-    def timelines(self, observations: Sequence[Observation], cache: Path | None) -> list[Timeline]:
-        """Compute a timeline for each region of one trial.
-
-        Args:
-            observations: The regions of the trial, which share their files, start and end.
-            cache: A folder in which to cache the scores of finished windows. It must not be shared with another model.
-
-        Raises:
-            UserError: If the model does not come from ``fit``, or the video is unreadable.
-        """
-        raise UserError("A timeline needs a model from `flowdistill fit`.")
 
     def clip_network(self, purpose: str) -> "ClipAdapter":
         """Return this adapter if it is a ``ClipAdapter``. Otherwise raise a ``UserError`` that names ``purpose``."""
         raise UserError(f"{purpose} needs an experiment or a pretrained model; {self.name} is from `fit`.")
 
 
-def classify_windows(
-    adapters: Sequence[Adapter],
-    protocols: Sequence[EvalConfig],
-    streams: Sequence[Stream],
-    every: float,
-    window: float | None,
-) -> Iterator[list[Prediction]]:
-    """Yield the predictions of several models for each sliding window and region of one source.
-
-    Args:
-        adapters: The models.
-        protocols: The clips that each model takes from a window.
-        streams: The source in each model's frame format. Models can share a stream.
-        every: Seconds between predictions.
-        window: The window length in seconds, or None for the longest of the models' defaults.
-    """
-    models = list(zip(adapters, protocols, streams, strict=True))
-    window = window or max(
-        adapter.window(stream.fps, stream.frame_format) / stream.fps for adapter, _, stream in models
-    )
-    distinct = sorted(dict.fromkeys(streams), key=lambda stream: stream.fps)
-    slowest = distinct[0]
-    length = max(1, round(window * slowest.fps))
-    step = max(1, round(every * slowest.fps))
-
-    for videos, second in sliding_windows(distinct, length, step):
-        seconds = len(videos[slowest][0]) / slowest.fps
-        for region, name in enumerate(slowest.regions):
-            fraction = missing_fraction(slowest.missing(region), np.array([second - seconds / 2]), seconds)
-            if fraction.item() > MAX_MISSING_FRACTION:
-                predictions = [Prediction.blank(adapter.classes, name) for adapter in adapters]
-            else:
-                predictions = [adapter.classify(videos[stream][region], views) for adapter, views, stream in models]
-            yield [replace(prediction, second=second, region=name) for prediction in predictions]
-
-
 class ClipAdapter(Adapter):
     """Runs an experiment or a pretrained network on clips, using ``num_threads`` threads for optical flow."""
 
-    def __init__(self, trained: TrainedNetwork, num_threads: int = 1) -> None:
+    def __init__(
+        self, trained: TrainedNetwork, num_threads: int = 1, training_clips: TrainingClips | None = None
+    ) -> None:
         assert trained.config.frame_format is not None
+        self.frame_format = trained.config.frame_format
+        self.training_clips = training_clips or {}
         self.trained = trained
         self.num_threads = num_threads
         self.name = trained.name
@@ -230,30 +202,42 @@ class ClipAdapter(Adapter):
         self.device = trained.device
         self.default_fps = trained.config.frame_format.fps or trained.sampling.fps or DEFAULT_FPS
 
-    def frame_format(self, fps: float | None, name: str) -> FrameFormat:
-        """Return the frame format for the video ``name``, and warn if its frame rate ``fps`` is too low."""
-        frame_format = self.trained.config.frame_format
-        assert frame_format is not None
+    @cached_property
+    def limits(self) -> Limits:
+        """The durations, frame rates and shapes outside of which a video is flagged."""
+        clips = self.training_clips
         sampling = self.trained.sampling
-        clip_fps = (sampling.fps or frame_format.fps or 0) / sampling.stride
-        if fps and fps < clip_fps / 2 and sampling.spacing == "stride":
-            logger.warning(
-                f"{name} has {fps:.3g} frames per second, but the clips of {self.name} have {clip_fps:.3g}. "
-                "The prediction may be unreliable."
-            )
-        return frame_format
+        format_fps = self.frame_format.fps
+        span = None
+        if sampling.spacing == "stride":
+            rate = sampling.fps or format_fps
+            sampled_fps = rate and rate / sampling.stride
+            span = self.clip_seconds(clips["fps"].high if "fps" in clips else self.default_fps)
+        elif sampling.frame_offset:
+            sampled_fps = format_fps and format_fps / sampling.frame_offset
+        else:
+            seconds = clips["seconds"].median if "seconds" in clips else _DEFAULT_MAX_SECONDS
+            sampled_fps = sampling.num_frames / seconds
+        return _limits(clips, sampled_fps, span, is_squeezed=self.frame_format.square or sampling.resize is not None)
 
-    def window(self, fps: float, frame_format: FrameFormat) -> int:
-        """Return the default length of a stream's sliding window, in frames."""
+    def clip_seconds(self, fps: float) -> float:
+        """Return the duration of a clip with a fixed stride, if it is taken from frames at this rate."""
         sampling = self.trained.sampling
-        if sampling.spacing == "segments":
-            raise UserError(
-                f"{self.name} samples frames across the whole video (`spacing: segments`), so a stream needs an "
-                "explicit window: pass window=SECONDS, or --window SECONDS on the command line."
-            )
-        video = StoredVideo(0, 1, 1, 1, fps, format_fps=frame_format.fps)
+        video = StoredVideo(0, 1, 1, 1, fps, format_fps=self.frame_format.fps)
         num_frames = self.protocol().num_frames or sampling.num_frames
-        return clip_span(num_frames, clip_stride(sampling, video), sampling.interpolate)
+        return clip_span(num_frames, clip_stride(sampling, video), sampling.interpolate) / fps
+
+    def window(self, fps: float) -> float:
+        """Return how many seconds of video the network typically saw at once in training."""
+        seconds = self.training_clips.get("seconds")
+        if self.trained.sampling.spacing == "stride":
+            return min(self.clip_seconds(fps), seconds.median if seconds else math.inf)
+        if seconds is None:
+            raise UserError(
+                f"{self.name} samples frames across the whole video (`spacing: segments`), and does not record how "
+                "long its training clips were. Pass their duration as --window SECONDS, or window=SECONDS in Python."
+            )
+        return seconds.median
 
     def protocol(self, num_clips: Any = None, num_crops: Any = None) -> EvalConfig:
         """Return the protocol that the model was evaluated with, changed by any arguments that are not None."""
@@ -367,45 +351,31 @@ class ViewAdapter(Adapter):
         self.config = model.config
         self.classes = model.config.classes
         self.default_fps = model.config.fps
+        self.frame_format = model.config.frame_format
+        self.training_clips = {name: Range(*values) for name, values in model.config.training_clips.items()}
 
-    def frame_format(self, fps: float | None, name: str) -> FrameFormat:
-        """Return the training frame format, and warn if the video ``name`` has a much lower frame rate."""
-        if fps and fps < min(self.config.fps, 1 / PAIR_SECONDS) / 2:
-            logger.warning(
-                f"{name} has {fps:.3g} frames per second, but the training videos have {self.config.fps:.3g}. "
-                "The prediction may be unreliable."
-            )
-        frame_format: FrameFormat = self.config.frame_format
-        return frame_format
+    @cached_property
+    def limits(self) -> Limits:
+        """The durations, frame rates and shapes outside of which a video is flagged."""
+        config = self.config
+        # Without recorded ranges, only the medians and the distinct shapes are known.
+        clips = {
+            "seconds": Range(config.window / 2, config.window, config.window * 2),
+            "fps": Range(config.fps, config.fps, config.fps),
+        }
+        if config.aspect_ratios:
+            clips["aspect_ratio"] = Range(*np.percentile(config.aspect_ratios, [0, 50, 100]).tolist())
+        return _limits({**clips, **self.training_clips}, 1 / PAIR_SECONDS, span=None, is_squeezed=True)
 
-    def window(self, fps: float, frame_format: FrameFormat) -> int:
-        """Return the duration of a typical training video, in frames at ``fps``."""
-        return max(2, math.ceil(float(self.config.window) * fps))
+    def window(self, fps: float) -> float:
+        """Return the duration of a typical training video, but at least that of two frames."""
+        return max(2 / fps, float(self.config.window))
 
     def protocol(self, num_clips: Any = None, num_crops: Any = None) -> EvalConfig:
         """Raise ``UserError`` if clips or crops are requested, because this model always sees the whole video."""
         if num_clips is not None or num_crops is not None:
             raise UserError(f"{self.name} always uses the whole video, so the number of clips or crops cannot be set.")
         return EvalConfig()
-
-    def check_length(self, seconds: float, name: str) -> None:
-        """Warn if a video is much longer or shorter than the training videos."""
-        typical = self.config.window
-        lengths = f"{name} lasts {seconds:.1f} s, but a typical training video lasts {typical:.1f} s."
-        if seconds > max(20, 5 * typical):
-            logger.warning(f"{lengths} It gets a single prediction. Use `predict --timeline` to locate events.")
-        elif seconds < typical / 5:
-            logger.warning(f"{lengths} The prediction is unreliable.")
-
-    def check_shape(self, ratio: float, name: str) -> None:
-        """Warn if the aspect ratio differs greatly from the training videos, since resizing then distorts the view."""
-        trained = self.config.aspect_ratios
-        if trained and not min(trained) / _MAX_ASPECT_FACTOR <= ratio <= max(trained) * _MAX_ASPECT_FACTOR:
-            nearest = min(trained, key=lambda other: abs(other - ratio))
-            logger.warning(
-                f"{name} has an aspect ratio of {ratio:.2f}, but the nearest in training is {nearest:.2f}, so results "
-                "may be unreliable. If it shows several arenas, name each with --region."
-            )
 
     def views(self, frames: Sequence[np.ndarray], fps: float) -> Arrays:
         """Compute the model's inputs, treating the whole video as one sample."""
@@ -441,14 +411,13 @@ class ViewAdapter(Adapter):
             unfamiliar=bool(outputs["familiarity"] < 0),
         )
 
-    def stored_prediction(self, video: object) -> Prediction | None:
+    def stored_prediction(self, video: object) -> tuple[Prediction, VideoProperties] | None:
         stored = self._stored_scores(Observation((str(video),))) if isinstance(video, str | Path) else None
         if stored is None:
             return None
         scores, timing = stored
         prediction = self._prediction(scores[0], round(timing.duration * timing.fps))
-        self.check_length(timing.duration, str(video))
-        return prediction
+        return prediction, VideoProperties(timing.duration, timing.fps, timing.aspect_ratio)
 
     def classify(self, video: JpegVideo, protocol: EvalConfig) -> Prediction:
         return self._prediction(self.model.heads.classify(self._encode(video)), video.num_frames)
@@ -461,58 +430,6 @@ class ViewAdapter(Adapter):
         features = self._encode(video)
         parts = [features[feature.name] for feature in self.config.features if branch in (None, feature.view)]
         return torch.from_numpy(np.concatenate(parts)).float()
-
-    def _reader(self, observations: Sequence[Observation]) -> ObservationReader:
-        trial = observations[0]
-        boxes = boxes_of([observation.region for observation in observations])
-        return ObservationReader(trial.files, self.num_threads, boxes, trial.start, trial.end)
-
-    def _timeline(
-        self, observation: Observation, timing: Timing, times: np.ndarray, rows: tuple[np.ndarray, np.ndarray]
-    ) -> Timeline:
-        """Build a timeline with one row per frame by interpolation.
-
-        ``rows`` holds the probabilities and the unfamiliar flags at ``times``, in seconds from the start of the trial.
-        """
-        timeline = Timeline(
-            observation.files[0],
-            self.classes,
-            *rows,
-            fps=timing.fps,
-            start=timing.start,
-            multi_label=self.config.multi_label,
-            point_classes=self.config.point_classes,
-            colors=self.config.colors,
-            region=observation.region_name,
-            observation=observation,
-            missing=tuple(itertools.starmap(Span, timing.missing)),
-        )
-        self.check_shape(timing.aspect_ratio, timeline.name)
-        timeline = timeline.resample(timing.fps, timing.duration, timing.start + times)
-        return replace(timeline, unfamiliar=timeline.unfamiliar & ~timeline.is_missing)
-
-    def timelines(self, observations: Sequence[Observation], cache: Path | None) -> list[Timeline]:
-        """Classify overlapping windows and interpolate between them, since a clip classifier has no temporal model."""
-        config = self.config
-        path = observations[0].name
-        regions = [observation.region for observation in observations]
-        video = self._reader(observations)
-        with video.open() as reader:
-            stream = Stream.of(reader, self.frame_format(reader.fps, path), regions)
-            predictions = list(self.stream(stream, config.window / 2, None, EvalConfig()))
-
-        timelines = []
-        for index, (observation, timing) in enumerate(zip(observations, video.timings, strict=True)):
-            scored = [prediction for prediction in predictions[index :: len(regions)] if not prediction.missing]
-            if not scored:
-                raise UserError(f"{path}: too many frames are missing to classify any window.")
-            probabilities = np.stack([prediction.probabilities for prediction in scored])
-            unfamiliar = np.array([prediction.unfamiliar for prediction in scored])
-            ends = np.array([prediction.second for prediction in scored])
-            timing = timing._replace(duration=timing.duration or ends[-1])
-            timeline = self._timeline(observation, timing, ends - config.window / 2, (probabilities, unfamiliar))
-            timelines.append(replace(timeline, threshold=config.thresholds or timeline.threshold))
-        return timelines
 
 
 class EventAdapter(ViewAdapter):
@@ -530,15 +447,9 @@ class EventAdapter(ViewAdapter):
     def _prediction(self, outputs: Arrays, num_frames: int) -> Prediction:
         raise UserError(f"{self.name} finds events in recordings: use `predict --timeline`, or `timeline` in Python.")
 
-    def check_window(self, window: float | None) -> None:
-        if window:
-            raise UserError(
-                f"{self.name} always uses the window length that it was trained with. Do not pass a window."
-            )
-
     def step_features(self, path: Path) -> Iterator[np.ndarray]:
         """Yield the float32 features (D,) that the heads receive at each step of a recording."""
-        video = self._reader([Observation((str(path),))])
+        video = trial_reader([Observation((str(path),))], self.num_threads)
         config = self.config
         names = [feature.name for feature in config.features] or list(self.model.heads.inputs)
         windows = read_windows(video, config.frame_format, config.window, self.model.views, model_fps=config.fps)
@@ -574,7 +485,7 @@ class EventAdapter(ViewAdapter):
         if len(from_run) == len(observations) and is_same_rate:
             return [(stack_rows(scores), timing) for scores, timing in from_run]
 
-        video = self._reader(observations)
+        video = trial_reader(observations, self.num_threads)
         files = [(str(path.resolve()), file_identity(path)) for path in map(as_path, trial.files)]
         identity = [self.device.type, files, trial.start, trial.end]
         stored = [StoredRows(cache / f"{digest([identity, region])}.npz") for region in regions]
@@ -595,6 +506,13 @@ class EventAdapter(ViewAdapter):
         return [(stack_rows(list(rows.blocks(names)), np.concatenate), read_timing(rows)) for rows in stored]
 
     def timelines(self, observations: Sequence[Observation], cache: Path | None) -> list[Timeline]:
+        """Compute a timeline for each region of one trial.
+
+        Args:
+            observations: The regions of the trial, which share their files, start and end.
+            cache: A folder in which to cache the scores of finished windows. It must not be shared with another model.
+        """
+        config = self.config
         # Without a backbone, the operations are so small that more threads would only take time from the decoder.
         num_threads = torch.get_num_threads() if self.config.backbone else 1
         with tempfile.TemporaryDirectory() as temporary, limited_threads(num_threads):
@@ -605,7 +523,15 @@ class EventAdapter(ViewAdapter):
             times = step_times(len(rows["scores"]), self.config.window)
             missing = [(start - timing.start, end - timing.start) for start, end in timing.missing]
             decoded = self._decode(rows, times, missing)
-            timelines.append(self._timeline(observation, timing, pair_times(len(times), self.config.window), decoded))
+            timeline = frame_timeline(observation, timing, self.classes, pair_times(len(times), config.window), decoded)
+            timeline = replace(
+                timeline,
+                multi_label=config.multi_label,
+                point_classes=config.point_classes,
+                colors=config.colors,
+                warning=self.limits.check(VideoProperties(None, timing.fps, timing.aspect_ratio)),
+            )
+            timelines.append(timeline)
         return timelines
 
     def _score_stream(self, stream: Stream) -> Iterator[tuple[Arrays, ...]]:
@@ -628,7 +554,7 @@ class EventAdapter(ViewAdapter):
             yield from itertools.repeat(rows, index - previous)
             previous = index
 
-    def stream(self, stream: Stream, every: float, window: float | None, protocol: EvalConfig) -> Iterator[Prediction]:
+    def stream(self, stream: Stream, every: float) -> Iterator[Prediction]:
         """Yield a prediction every ``every`` seconds. Each one lags ``DELAY_STEPS`` steps behind the newest window."""
         config = self.config
         stride = max(1, round(every * STEPS_PER_WINDOW / config.window))
@@ -656,6 +582,7 @@ class EventAdapter(ViewAdapter):
                     thresholds=config.thresholds,
                     unfamiliar=bool(unfamiliar[center]),
                     region=name,
+                    warning=self.limits.check(stream.properties(region)),
                 )
 
         count = 0

@@ -27,7 +27,7 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 
 from flowdistill.frames import reader, repeats, silhouettes, views
-from flowdistill.inference import averaging, hmm
+from flowdistill.inference import averaging, hmm, limits
 from flowdistill.inference.adapters import Adapter, ClipAdapter, EventAdapter, ViewAdapter
 from flowdistill.inference.native import LIBRARIES, NativeExport, export_native, run_script
 from pipeline_lib.artifacts.atomic import publish, unshare, write_bytes
@@ -51,7 +51,14 @@ from pipeline_lib.video import timing
 logger = logging.getLogger(__name__)
 
 EXCLUDE_FROM_FINGERPRINT = True
-DATA_FILES = ("model_card.md.j2", "ensemble_card.md.j2", "script_usage.md.j2", "metrics_and_classes.md.j2")
+DATA_FILES = (
+    "model_card.md.j2",
+    "ensemble_card.md.j2",
+    "script_usage.md.j2",
+    "input_ranges.md.j2",
+    "runtimes.md.j2",
+    "metrics_and_classes.md.j2",
+)
 
 ENSEMBLE_FILE = "ensemble.json"
 MEMBERS_FOLDER = "members"
@@ -66,7 +73,7 @@ _ONNX_FILES = ("model.onnx", "views.py", "silhouettes.py", "hmm.py", "reader.py"
 _FILES = ("README.md", "model.safetensors", "model.pt2", *_ONNX_FILES, *(f"{name}_model" for name in LIBRARIES))
 # Users may have added files with these names to an export, so they belong to it only if its model card names them.
 _NAMED_FILES = ("predict.py", "preprocessing", MEMBERS_FOLDER, ENSEMBLE_FILE)
-_SCRIPT_MODULES = (averaging, errors, jpeg, reader, sampling, timing)
+_SCRIPT_MODULES = (averaging, errors, jpeg, limits, reader, sampling, silhouettes, timing, views)
 _FOOTER = b"\n<!-- Written by `flowdistill export`. Remove this line to keep it from replacing the file. -->\n"
 
 
@@ -259,7 +266,14 @@ def _supports_script(adapter: ClipAdapter, static_axes: Mapping[str, str]) -> bo
     return False
 
 
-def _write_card(folder: Path, template: str, **context: Any) -> None:
+def _write_card(folder: Path, template: str, adapters: Sequence[Adapter], **context: Any) -> None:
+    if context["onnx"]:
+        import onnxruntime
+
+        context["onnxruntime_version"] = onnxruntime.__version__
+    context["adapters"] = adapters
+    context["training_clips"] = adapters[0].training_clips
+    context["limits"] = limits.Limits.strictest(adapter.limits for adapter in adapters)
     text = load_template(__package__, [template, *DATA_FILES]).render(context)
     write_bytes(folder / "README.md", text.encode() + _FOOTER)
 
@@ -278,8 +292,8 @@ def _write_ensemble(
 
     write_bytes(folder / ENSEMBLE_FILE, ensemble.model_dump_json(indent=2).encode())
     adapters = [adapter for adapter, _ in members]
-    context = {"adapters": adapters, "config": adapters[0].config, "evaluations": ensemble.evaluations}
-    _write_card(folder, "ensemble_card.md.j2", **context, ensemble=ensemble, onnx=onnx, has_script=has_script)
+    context = {"config": adapters[0].config, "evaluations": ensemble.evaluations}
+    _write_card(folder, "ensemble_card.md.j2", adapters, **context, ensemble=ensemble, onnx=onnx, has_script=has_script)
 
 
 def _write_files(
@@ -298,14 +312,16 @@ def _write_files(
             context["native"] = _export_pytorch(adapter, folder)
     elif onnx and isinstance(adapter, ViewAdapter):
         context |= _export_fused_model(adapter, folder / "model.onnx")
-        event_modules = [hmm, repeats] if isinstance(adapter, EventAdapter) else []
-        _copy_modules([views, silhouettes, timing, reader, *event_modules], folder)
+        if isinstance(adapter, EventAdapter):
+            _copy_modules([views, silhouettes, timing, reader, hmm, repeats], folder)
+        else:
+            supports_script = True
 
     has_script = supports_script and not is_member
     if has_script:
         _write_script(folder)
     context |= {"adapter": adapter, "config": adapter.config, "is_fit": is_fit, "has_script": has_script}
-    _write_card(folder, "model_card.md.j2", **context, onnx=onnx, pytorch=pytorch)
+    _write_card(folder, "model_card.md.j2", [adapter], **context, onnx=onnx, pytorch=pytorch)
     write_bytes(folder / "model.safetensors", weights.content)
     return supports_script
 
@@ -338,16 +354,20 @@ def _clip_shape(adapter: ClipAdapter) -> tuple[int, int, int, int]:
     return adapter.model.input.channels, num_frames * (2 if adapter.model.input.takes_pairs else 1), crop, crop
 
 
-def _script_config(adapter: ClipAdapter) -> dict[str, Any]:
-    """Collect the settings that ``predict.py`` reads, including those that a weights file omits as defaults."""
+def _script_config(adapter: Adapter, **settings: Any) -> str:
+    """Serialize the settings that ``predict.py`` reads, including those that a weights file omits as defaults."""
     config = adapter.config
-    return {
+    if isinstance(adapter, ClipAdapter):
+        settings["sampling"] = {key: getattr(config.sampling, key) for key in sorted(SAMPLING_KEYS)}
+        settings["protocol"] = dict(adapter.protocol())
+    settings |= {
         "frame_format": dict(config.frame_format),
-        "sampling": {key: getattr(config.sampling, key) for key in sorted(SAMPLING_KEYS)},
-        "protocol": dict(adapter.protocol()),
         "multi_label": config.multi_label,
+        "thresholds": getattr(config, "thresholds", None) or [0.5] * len(adapter.classes),
+        "limits": adapter.limits._asdict(),
         "video_suffixes": sorted(VIDEO_SUFFIXES),
     }
+    return json.dumps(settings)
 
 
 def _describe_experiment(adapter: ClipAdapter, weights: LoadedWeights) -> dict[str, Any]:
@@ -479,6 +499,7 @@ def _export_fused_model(adapter: ViewAdapter, path: Path) -> dict[str, Any]:
     tolerance = INT8_TOLERANCE if adapter.config.int8 and adapter.config.backbone else 10 * TOLERANCE
     with _exporting():
         graph = build_graph(adapter.model, example, cache)
+        graph.metadata_props.add(key="config", value=_script_config(adapter, views=example.specs))
         _save_verified(graph, adapter.classes, [(example.views, expected)], path, tolerance)
     return {"views": example.specs, "shapes": {name: view.shape for name, view in example.views.items()}}
 
@@ -548,5 +569,5 @@ def _export_with_axes(adapter: ClipAdapter, axes: tuple[int, ...], dynamo: bool,
         torch.onnx.export(network, (clips[0],), str(traced), **options)
         examples = (({"clip": clip.numpy()}, adapter.model(clip).numpy()) for clip in clips)
         graph = onnx.load(str(traced))
-        graph.metadata_props.add(key="config", value=json.dumps(_script_config(adapter)))
+        graph.metadata_props.add(key="config", value=_script_config(adapter))
         _save_verified(graph, adapter.classes, examples, path, TOLERANCE)

@@ -187,7 +187,7 @@ def _clip_track(adapter: ClipAdapter, fps: float, span: float) -> WindowedModel:
     protocol = adapter.protocol(num_clips=1 if is_fixed else None)
     if is_fixed:
         rate = stored_fps(fps, frame_format)
-        span = adapter.window(rate, frame_format) / rate
+        span = adapter.clip_seconds(rate)
     forward = adapter.trained.computed(pooled_features(adapter.model, adapter.config.modality))
     modalities = streams(adapter.config.modality)
     batch_size = max(1, min(_CLIPS_PER_PASS, PIXELS_PER_PASS // (8 * sampling.num_frames * sampling.crop**2)))

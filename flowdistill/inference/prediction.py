@@ -28,6 +28,8 @@ class Prediction:
         missing: Whether the stream delivered no new image. The probabilities are then NaN, and there are no labels.
         clip_probabilities: float64 array of shape (num_clips, num_classes). None for an ensemble or a model from
             ``fit``.
+        warning: Why the prediction may be unreliable, such as a duration, frame rate or shape that is far from those
+            of the training clips. It is empty if there is no such reason.
     """
 
     classes: tuple[str, ...]
@@ -41,6 +43,7 @@ class Prediction:
     time: datetime | None = None
     missing: bool = False
     clip_probabilities: np.ndarray | None = field(default=None, repr=False)
+    warning: str = ""
 
     @classmethod
     def blank(cls, classes: tuple[str, ...], region: str, second: float | None = None) -> "Prediction":

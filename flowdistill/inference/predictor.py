@@ -14,22 +14,25 @@ import torch
 
 from flowdistill.frames.durations import measure
 from flowdistill.frames.in_memory import decode_file, encode_frames, probe_video, to_uint8
-from flowdistill.frames.sliding_windows import aspect_ratio, describe_missing
-from flowdistill.inference.adapters import Adapter, classify_windows
+from flowdistill.frames.reader import MAX_MISSING_FRACTION, missing_fraction
+from flowdistill.frames.sliding_windows import describe_missing
+from flowdistill.inference.adapters import Adapter, EventAdapter
 from flowdistill.inference.averaging import average_members
 from flowdistill.inference.export import LoadedWeights, export_model
 from flowdistill.inference.gradcam import GradCam, Over, grad_cam
+from flowdistill.inference.limits import Limits, VideoProperties, WarningSummary
 from flowdistill.inference.prediction import Prediction
+from flowdistill.inference.timelines import trial_reader, window_timeline
 from flowdistill.inference.video import (
     Source,
     Stream,
     Video,
     VideoFile,
     as_file,
-    boxes_of,
     check_fps,
     is_file,
     open_stream,
+    sliding_windows,
     video_name,
     watch,
 )
@@ -38,6 +41,8 @@ from flowdistill.temporal.observation import Observation, group_by_trial
 from flowdistill.temporal.regions import Region, make_region
 from flowdistill.temporal.timeline import Timeline
 from pipeline_lib.artifacts.checksums import digest
+from pipeline_lib.artifacts.progress import Progress
+from pipeline_lib.config.experiments import EvalConfig
 from pipeline_lib.config.inference import EnsembleConfig
 from pipeline_lib.tasks.flow_probe.scores import PredictedFlow
 from pipeline_lib.utils.errors import UserError
@@ -54,6 +59,13 @@ def _validate_regions(regions: Sequence[Region]) -> Sequence[Region | None]:
     if len({region.name for region in valid}) < len(valid):
         raise UserError("regions: give each region its own name.")
     return valid if valid else [None]
+
+
+def _warn(name: str, warning: str, unfamiliar: bool | None = None) -> None:
+    summary = WarningSummary()
+    summary.add(name, warning, unfamiliar)
+    if summary.num_flagged:
+        logger.warning(str(summary))
 
 
 class Predictor:
@@ -111,6 +123,15 @@ class Predictor:
         """The model's architecture and preprocessing settings. For an ensemble, use :attr:`members`."""
         return self.adapter.config
 
+    @property
+    def finds_events(self) -> bool:
+        """Whether this is an event detector, which was trained on recordings, as opposed to a clip classifier."""
+        return isinstance(self._adapter, EventAdapter)
+
+    @property
+    def _limits(self) -> Limits:
+        return Limits.strictest(member.adapter.limits for member in self.members)
+
     def predict(
         self,
         video: Video,
@@ -118,8 +139,9 @@ class Predictor:
         fps: float | None = None,
         num_clips: NumClips | None = None,
         num_crops: Literal[1, 3] | None = None,
+        warn: bool = True,
     ) -> Prediction:
-        """Classify a video exactly as in the model's evaluation, and warn if it is ``unfamiliar``.
+        """Classify a video exactly as in the model's evaluation, and flag it if it is unlike the training clips.
 
         Args:
             video: The video.
@@ -127,6 +149,7 @@ class Predictor:
             num_clips: Number of uniformly spaced clips, or ``all_frames`` for one clip of the whole video. Defaults to
                 that of the evaluation, or 10 for a pretrained model. A model from ``fit`` takes no clips or crops.
             num_crops: 1 for the center crop, or 3 crops along the longer side. Defaults to that of the evaluation.
+            warn: Whether to log a message if the result has a ``warning`` or is ``unfamiliar``.
 
         Raises:
             UserError: If the model is not a classifier, the video is unreadable, or an argument is invalid.
@@ -142,23 +165,45 @@ class Predictor:
         self.check_classifier(num_clips, num_crops)
         check_fps(fps, is_file(video))
         adapters = [member.adapter for member in self.members]
-        predictions = list(filter(None, (adapter.stored_prediction(video) for adapter in adapters)))
-        if len(predictions) < len(adapters):
+        stored = list(filter(None, (adapter.stored_prediction(video) for adapter in adapters)))
+        if len(stored) == len(adapters):
+            predictions = [prediction for prediction, _ in stored]
+            _, properties = stored[0]
+        else:
+            decoded = self._read(adapters, video, fps)
+            properties = self._properties(video, fps, decoded[0])
             predictions = []
-            for adapter, frames in zip(adapters, self._read(adapters, video, fps), strict=True):
+            for adapter, frames in zip(adapters, decoded, strict=True):
                 predictions.append(adapter.classify(frames, adapter.protocol(num_clips, num_crops)))
-                adapter.check_length(frames.num_frames / frames.fps, video_name(video))
 
-        prediction = self._combine(predictions)
-        if prediction.unfamiliar:
-            logger.warning(f"{video_name(video)} is unlike the training videos, so its prediction is unreliable.")
+        prediction = replace(self._combine(predictions), warning=self._limits.check(properties))
+        if warn:
+            _warn(video_name(video), prediction.warning, prediction.unfamiliar)
         return prediction
+
+    def _properties(self, video: Video, fps: float | None, frames: JpegVideo) -> VideoProperties:
+        """Describe a video as it was before it was converted to ``frames``."""
+        seconds = frames.num_frames / frames.fps
+        source = frames.source
+        if source is not None:
+            return VideoProperties(seconds, source.fps, source.width and source.height and source.width / source.height)
+        _, height, width, _ = to_uint8(video).shape
+        return VideoProperties(seconds, fps, width / height)
 
     def check_classifier(self, num_clips: NumClips | None = None, num_crops: Literal[1, 3] | None = None) -> None:
         """Raise ``UserError`` unless the model can classify videos with these arguments of :meth:`predict`."""
         for member in self.members:
             member.adapter.check_classifier()
             member.adapter.protocol(num_clips, num_crops)
+
+    def check_windows(self, window: float | None = None, every: float | None = None) -> None:
+        """Raise ``UserError`` unless the model can compute a :meth:`timeline` with these arguments."""
+        self.check_classifier()
+        for name, seconds in {"every": every, "window": window}.items():
+            if seconds is not None and not 0 < seconds < math.inf:
+                raise UserError(f"{name} must be a positive number of seconds, got {seconds}.")
+            if seconds and self.finds_events:
+                raise UserError(f"{self.name} always uses the windows that it was trained with. Leave out `{name}`.")
 
     def _combine(self, predictions: Sequence[Prediction]) -> Prediction:
         """Combine the predictions of the members."""
@@ -187,25 +232,37 @@ class Predictor:
         network = self.adapter.clip_network("preprocess")
         return network.clips(self.read(video, fps), network.protocol())
 
-    def timeline(self, video: VideoFile | Observation, *, cache: Path | None = None) -> Timeline:
-        """Detect events in a video file of any length, using a model from ``fit``.
+    def timeline(self, video: VideoFile | Observation, **options: Any) -> Timeline:
+        """Locate the actions in a video file of any length.
+
+        A clip classifier scores sliding windows, and its probabilities are interpolated between their centers. Only the
+        frames of one window are kept in memory.
 
         Args:
             video: The video, or an :class:`Observation` to select a trial or to join consecutive files.
-            cache: A folder in which to cache finished windows, so that an interrupted call can be resumed.
+            **options: The keyword arguments of :meth:`timelines`, such as ``window`` and ``every``.
 
         Raises:
-            UserError: If the video is unreadable, or the model does not come from ``fit``.
+            UserError: If the video is unreadable, the model is not a classifier, or an argument is invalid.
 
         Examples:
             >>> from flowdistill import load_model
             >>> load_model("run").timeline("long.mp4").events[0]  # doctest: +SKIP
             Event(label='walking', start=0.0, end=3.6, score=0.93)
         """
-        return self.timelines([video] if isinstance(video, Observation) else video, cache=cache)[0]
+        return self.timelines([video] if isinstance(video, Observation) else video, **options)[0]
 
     def timelines(
-        self, video: VideoFile | Sequence[Observation], regions: Sequence[Region] = (), *, cache: Path | None = None
+        self,
+        video: VideoFile | Sequence[Observation],
+        regions: Sequence[Region] = (),
+        *,
+        window: float | None = None,
+        every: float | None = None,
+        num_clips: NumClips | None = None,
+        num_crops: Literal[1, 3] | None = None,
+        cache: Path | None = None,
+        warn: bool = True,
     ) -> list[Timeline]:
         """Compute the :meth:`timeline` of each region of a video, or of each observation of a study.
 
@@ -214,7 +271,12 @@ class Predictor:
         Args:
             video: A video, or a list of observations such as :func:`flowdistill.read_observations` returns.
             regions: For a video, named rectangles such as one per arena. By default, the whole frame is scored.
-            cache: As in :meth:`timeline`.
+            window: For a clip classifier, the seconds per window. Defaults to the span of a training clip.
+            every: For a clip classifier, the seconds between windows. Defaults to half a window.
+            num_clips: As in :meth:`stream`.
+            num_crops: As in :meth:`predict`.
+            cache: A folder in which an event detector caches finished windows, so that an interrupted call can resume.
+            warn: Whether to log the ``warning`` of each timeline.
 
         Raises:
             UserError: As :meth:`timeline` does, or if a region is invalid or lies outside the frame.
@@ -224,10 +286,20 @@ class Predictor:
             >>> regions = [Region("left", 0, 0, 640, 480), Region("right", 640, 0, 640, 480)]
             >>> left, right = load_model("run").timelines("cages.mp4", regions)  # doctest: +SKIP
         """
+        self.check_windows(window, every)
+        protocols = [member.adapter.protocol(num_clips, num_crops) for member in self.members]
         if is_file(video):
             with as_file(video) as path:
                 whole_video = [Observation((str(path),), region) for region in _validate_regions(regions)]
-                return self.timelines(whole_video, cache=cache)
+                return self.timelines(
+                    whole_video,
+                    window=window,
+                    every=every,
+                    num_clips=num_clips,
+                    num_crops=num_crops,
+                    cache=cache,
+                    warn=warn,
+                )
         if not isinstance(video, list | tuple) or not all(isinstance(item, Observation) for item in video):
             raise UserError("A timeline needs a video file or observations. For frames, use `stream`.")
         if regions:
@@ -236,11 +308,16 @@ class Predictor:
         observations = [one if len(one.offsets) == len(one.files) else measure(one)[0] for one in video]
         by_observation: dict[Observation, Timeline] = {}
         for trial in group_by_trial(dict.fromkeys(observations)):
-            trial_timelines = self.adapter.timelines(trial, cache and cache / self.digest[:16])
+            if isinstance(self._adapter, EventAdapter):
+                trial_timelines = self._adapter.timelines(trial, cache and cache / self.digest[:16])
+            else:
+                trial_timelines = self._window_timelines(trial, protocols, window, every)
             by_observation.update(zip(trial, trial_timelines, strict=True))
 
         timelines = [by_observation[observation] for observation in observations]
         for timeline in timelines:
+            if warn:
+                _warn(timeline.name, timeline.warning)
             if timeline.missing:
                 logger.warning(f"{timeline.name}: {describe_missing(timeline.missing)}")
             spans = timeline.unfamiliar_spans
@@ -251,6 +328,67 @@ class Predictor:
                     "as unfamiliar. Predictions there are unreliable."
                 )
         return timelines
+
+    def _window_timelines(
+        self, trial: Sequence[Observation], protocols: Sequence[EvalConfig], window: float | None, every: float | None
+    ) -> list[Timeline]:
+        """Compute a clip classifier's timeline for each region of one trial."""
+        regions = [observation.region for observation in trial]
+        video = trial_reader(trial, self.num_threads)
+        predictions = []
+        with video.open() as reader, Progress(video.path.name, math.ceil(video.duration) or 1, "seconds") as progress:
+            stream = Stream.of(reader, self._adapter.frame_format, regions)
+            for prediction in self._classify_windows(stream, protocols, window, every, cover_all=True):
+                predictions.append(replace(prediction, clip_probabilities=None))
+                progress.advance(min(math.ceil(prediction.second or 0), progress.total) - progress.count)
+
+        by_region = [predictions[index :: len(trial)] for index in range(len(trial))]
+        return list(map(window_timeline, trial, video.timings, by_region))
+
+    def _classify_windows(
+        self,
+        source: Stream,
+        protocols: Sequence[EvalConfig],
+        window: float | None,
+        every: float | None,
+        cover_all: bool = False,
+    ) -> Iterator[Prediction]:
+        """Yield a clip classifier's prediction for each sliding window and region.
+
+        Args:
+            source: The frames in the format of the first member.
+            protocols: The clips that each member takes from a window.
+            window: The window length in seconds, or None for the longest of the members' defaults.
+            every: Seconds between predictions, or None for half a window.
+            cover_all: Whether every frame should be part of a window, as in a timeline.
+        """
+        adapters = [member.adapter for member in self.members]
+        streams = {source.frame_format: source}
+        for adapter in adapters:
+            if adapter.frame_format not in streams:
+                streams[adapter.frame_format] = source.fork(adapter.frame_format)
+
+        window = window or max(adapter.window(streams[adapter.frame_format].fps) for adapter in adapters)
+        by_rate = sorted(streams.values(), key=lambda stream: stream.fps)
+        slowest = by_rate[0]
+        length = max(1, round(window * slowest.fps))
+        step = max(1, round((every or window / 2) * slowest.fps))
+        if cover_all and step > length:
+            logger.warning(f"Windows of {window:.3g} s every {every:g} s leave gaps, in which actions can be missed.")
+
+        for videos, second in sliding_windows(by_rate, length, step, cover_all):
+            seconds = len(videos[slowest][0]) / slowest.fps
+            for region, name in enumerate(source.regions):
+                fraction = missing_fraction(slowest.missing(region), np.array([second - seconds / 2]), seconds)
+                if fraction.item() > MAX_MISSING_FRACTION:
+                    yield Prediction.blank(self.classes, name, second)
+                    continue
+
+                predictions = []
+                for adapter, protocol in zip(adapters, protocols, strict=True):
+                    predictions.append(adapter.classify(videos[streams[adapter.frame_format]][region], protocol))
+                warning = self._limits.check(source.properties(region, seconds), is_window=True)
+                yield replace(self._combine(predictions), second=second, region=name, warning=warning)
 
     def stream(
         self,
@@ -296,32 +434,24 @@ class Predictor:
             >>> [prediction.second for prediction in load_model("d3d_demo").stream(frames, window=1, fps=25)]
             [1.0, 2.0, 3.0]
         """
-        for name, seconds in {"every": every, "window": window}.items():
-            if seconds is not None and not 0 < seconds < math.inf:
-                raise UserError(f"{name} must be a positive number of seconds, got {seconds}.")
-        adapters = [member.adapter for member in self.members]
-        for adapter in adapters:
-            adapter.check_window(window)
-            adapter.check_classifier()
+        if not 0 < every < math.inf:
+            raise UserError(f"every must be a positive number of seconds, got {every}.")
+        self.check_windows(window)
         check_fps(fps, is_file(source))
-        protocols = [adapter.protocol(num_clips, num_crops) for adapter in adapters]
+        protocols = [member.adapter.protocol(num_clips, num_crops) for member in self.members]
         crops = _validate_regions(regions)
-        first, *others = adapters
+        warn_once = cache(_warn)
 
         def predict(stream: Stream) -> Iterator[Prediction]:
-            for name, box in zip(stream.regions, boxes_of(crops), strict=True):
-                first.check_shape(aspect_ratio(box, stream.reader.size), name or "The stream")
-            if not others:
-                return first.stream(stream, every, window, protocols[0])
+            if isinstance(self._adapter, EventAdapter):
+                predictions = self._adapter.stream(stream, every)
+            else:
+                predictions = self._classify_windows(stream, protocols, window, every)
+            for prediction in predictions:
+                warn_once(prediction.region or "The stream", prediction.warning)
+                yield prediction
 
-            streams = [stream]
-            for adapter in others:
-                frame_format = adapter.frame_format(stream.reader.fps, "The stream")
-                streams.append(stream if frame_format == stream.frame_format else stream.fork(frame_format, crops))
-            return map(self._combine, classify_windows(adapters, protocols, streams, every, window))
-
-        choose_format = partial(first.frame_format, name="The stream")
-        connect = partial(open_stream, source, fps or self._default_fps, choose_format, crops)
+        connect = partial(open_stream, source, fps or self._default_fps, self._adapter.frame_format, crops)
         blanks = [Prediction.blank(self.classes, region.name if region else "") for region in crops]
         return watch(connect, predict, blanks, every, reconnect)
 
@@ -361,8 +491,10 @@ class Predictor:
             5
         """
         adapters = [self.adapter] if layer else [member.adapter for member in self.members]
+        decoded = self._read(adapters, video, fps)
+        self._warn_of_rate(video, fps, decoded[0])
         features = []
-        for adapter, frames in zip(adapters, self._read(adapters, video, fps), strict=True):
+        for adapter, frames in zip(adapters, decoded, strict=True):
             features.append(adapter.features(frames, adapter.protocol(num_clips, num_crops), branch, layer))
         return torch.cat(features)
 
@@ -375,9 +507,8 @@ class Predictor:
 
         Args:
             folder: A new folder, or an earlier export to replace.
-            onnx: Whether to write ``model.onnx``. For a model from ``fit``, the file includes the encoders and comes
-                with Python files for preprocessing. Any other RGB classifier gets ``predict.py``, which classifies
-                video files without PyTorch.
+            onnx: Whether to write ``model.onnx``. For a model from ``fit``, the file includes the encoders. An RGB
+                clip classifier also gets ``predict.py``, which classifies video files without PyTorch.
             pytorch: Whether to write ``model.pt2`` with ``torch.export`` and, for a torchvision, timm or transformers
                 model, the weights in that library's format. This is the default, except for models from ``fit``, which
                 do not support it.
@@ -452,7 +583,15 @@ class Predictor:
 
     def read(self, video: Video, fps: float | None = None) -> JpegVideo:
         """Convert a video to the model's frame format and frame rate."""
-        return self._read([self.adapter], video, fps)[0]
+        (frames,) = self._read([self.adapter], video, fps)
+        self._warn_of_rate(video, fps, frames)
+        return frames
+
+    def _warn_of_rate(self, video: Video, fps: float | None, frames: JpegVideo) -> None:
+        """Log a warning if the frame rate distorts the motion, which also affects features and heatmaps."""
+        warning = self._limits.check(VideoProperties(fps=self._properties(video, fps, frames).fps))
+        if warning:
+            logger.warning(f"{video_name(video)}: {warning}.")
 
     @property
     def _default_fps(self) -> float:
@@ -461,19 +600,15 @@ class Predictor:
     def _read(self, adapters: Sequence[Adapter], video: Video, fps: float | None) -> list[JpegVideo]:
         """Convert a video to the frame format of each model. Models with the same format share the frames."""
         check_fps(fps, is_file(video))
-        name = video_name(video)
         if not is_file(video):
             fps = fps or self._default_fps
             encode = cache(partial(encode_frames, to_uint8(video), fps))
-            return [encode(adapter.frame_format(fps, name)) for adapter in adapters]
+            return [encode(adapter.frame_format) for adapter in adapters]
 
         with as_file(video) as path:
             probe = probe_video(path)
             decode = cache(partial(decode_file, path, num_threads=self.num_threads, probe=probe))
-            return [
-                decode(adapter.frame_format(probe.fps, name), warn_if_flat=adapter.needs_contrast)
-                for adapter in adapters
-            ]
+            return [decode(adapter.frame_format, warn_if_flat=adapter.needs_contrast) for adapter in adapters]
 
 
 class EnsemblePredictor(Predictor):
@@ -487,6 +622,8 @@ class EnsemblePredictor(Predictor):
     def __init__(self, members: Sequence[Predictor], ensemble: EnsembleConfig) -> None:
         first = members[0]
         for member in members:
+            if member.finds_events:
+                raise UserError(f"{member.name} detects events, but only clip classifiers can be averaged.")
             if member.classes != first.classes or member.config.multi_label != first.config.multi_label:
                 raise UserError(
                     f"{member.name} and {first.name} have different classes, or only one of them is multi-label, so "

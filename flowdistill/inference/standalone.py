@@ -16,7 +16,7 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 from types import SimpleNamespace
-from typing import Any
+from typing import Any, NamedTuple
 
 import av
 import numpy as np
@@ -24,13 +24,33 @@ import onnxruntime
 import simplejpeg
 
 from flowdistill.frames.reader import VideoError, open_video
+from flowdistill.frames.views import View, sample_views
 from flowdistill.inference.averaging import average_members, to_probabilities
+from flowdistill.inference.limits import Limits, VideoProperties, WarningSummary
 from pipeline_lib.loading.jpeg import read_rgb
 from pipeline_lib.loading.sampling import PADDING, ClipRequest, StoredVideo, first_duplicates, video_requests
 from pipeline_lib.video.timing import stored_fps
 
+COLUMNS = ("video", "rank", "label", "probability", "unfamiliar", "problem", "warning")
 
-class Video:
+
+class Prediction(NamedTuple):
+    """The result for one video.
+
+    Attributes:
+        labels: (class, probability) pairs, most probable first.
+        probabilities: float64 (num_classes,), in the order of the model's classes.
+        unfamiliar: Whether the video is unlike all training videos. None if the model cannot tell.
+        warning: Why the prediction may be unreliable, or an empty string.
+    """
+
+    labels: list[tuple[str, float]]
+    probabilities: np.ndarray
+    unfamiliar: bool | None
+    warning: str
+
+
+class Video(Sequence[np.ndarray]):
     """The frames of a video file, resampled, scaled and compressed as the training videos were."""
 
     def __init__(self, path: str | Path, frame_format: Any) -> None:
@@ -46,6 +66,13 @@ class Video:
         assert fps is not None
         self.info = StoredVideo(0, len(self.jpegs), height, width, fps, format_fps=frame_format.fps)
         self.frame_format = frame_format
+        self.properties = VideoProperties(len(self.jpegs) / fps, reader.timing.fps, reader.size[0] / reader.size[1])
+
+    def __len__(self) -> int:
+        return len(self.jpegs)
+
+    def __getitem__(self, position: int) -> np.ndarray:  # type: ignore[override]
+        return np.asarray(simplejpeg.decode_jpeg(self.jpegs[position]))
 
     def read_frames(self, positions: Sequence[int]) -> list[memoryview]:
         """Return the JPEGs at the given frame indices."""
@@ -69,13 +96,27 @@ class Network:
     """An ONNX file, whose metadata holds its classes and its preprocessing settings."""
 
     def __init__(self, path: Path) -> None:
-        self.session = onnxruntime.InferenceSession(path)
+        options = onnxruntime.SessionOptions()
+        # This hides harmless warnings about constant folding.
+        options.log_severity_level = 3
+        self.session = onnxruntime.InferenceSession(path, options)
         metadata = self.session.get_modelmeta().custom_metadata_map
         self.classes = json.loads(metadata["classes"])
         self.config = json.loads(metadata["config"], object_hook=lambda values: SimpleNamespace(**values))
+        self.limits = Limits(**vars(self.config.limits))
 
-    def predict(self, video: Video) -> np.ndarray:
-        """Return the probabilities of each view, (views, num_classes). Identical views are computed once."""
+    def predict(self, video: Video) -> tuple[np.ndarray, bool | None]:
+        """Return the probabilities of each clip, (clips, num_classes), and whether the video is unfamiliar."""
+        if not hasattr(self.config, "views"):
+            return self._classify_clips(video), None
+
+        # A model from `fit` takes all views of the video in one call.
+        views = {name: View(*fields) for name, fields in vars(self.config.views).items()}
+        probabilities, familiarity = self.session.run(None, sample_views(video, video.info.fps, views))
+        return probabilities[None].astype(np.float64), bool(familiarity < 0)
+
+    def _classify_clips(self, video: Video) -> np.ndarray:
+        """Run the network on the clips of its evaluation protocol. Identical clips are computed once."""
         views = video_requests(self.config.protocol, self.config.sampling, video.info)
         originals = first_duplicates(views, video.info.height, video.info.width)
         logits = {
@@ -99,28 +140,34 @@ class Classifier:
         self.networks = [Network(member / "model.onnx") for member in members]
         self.classes = self.networks[0].classes
         self.multi_label = self.networks[0].config.multi_label
+        self.limits = Limits.strictest(network.limits for network in self.networks)
+        thresholds = [network.config.thresholds for network in self.networks]
+        self.thresholds = np.average(thresholds, axis=0, weights=self.ensemble["weights"])
 
-    def predict(self, path: str | Path) -> np.ndarray:
-        """Return the probabilities of a video file, as float64 (num_classes,) in the order of ``classes``."""
-        video = None
-        by_member = []
-        for network in self.networks:
-            if video is None or video.frame_format != network.config.frame_format:
-                video = Video(path, network.config.frame_format)
-            by_member.append(network.predict(video))
+    def predict(self, path: str | Path, top: int | None = None) -> Prediction:
+        """Classify a video file.
 
-        options = {key: self.ensemble[key] for key in ("weights", "average", "per_view")}
-        return average_members(by_member, multi_label=self.multi_label, **options)
-
-    def labels(self, path: str | Path, top: int | None = None) -> list[tuple[str, float]]:
-        """Return the ``top`` (class, probability) pairs of a video file, most probable first.
-
-        The default is the five most probable classes or, for a multi-label model, all classes that are present.
+        Args:
+            path: The file.
+            top: The number of labels. The default is five or, for a multi-label model, all classes that are present.
         """
-        ranked = sorted(zip(self.classes, self.predict(path).tolist(), strict=True), key=lambda pair: -pair[1])
+        videos: list[Video] = []
+        for network in self.networks:
+            is_shared = videos and videos[-1].frame_format == network.config.frame_format
+            videos.append(videos[-1] if is_shared else Video(path, network.config.frame_format))
+
+        by_member, flags = zip(*map(Network.predict, self.networks, videos), strict=True)
+        options = {key: self.ensemble[key] for key in ("weights", "average", "per_view")}
+        probabilities = average_members(by_member, multi_label=self.multi_label, **options)
+        unfamiliar = max((flag for flag in flags if flag is not None), default=None)
+
+        ranked = np.argsort(-probabilities, kind="stable")
         if self.multi_label and top is None:
-            return [(name, probability) for name, probability in ranked if probability >= 0.5]
-        return ranked[: top or 5]
+            ranked = ranked[probabilities[ranked] >= self.thresholds[ranked]]
+        else:
+            ranked = ranked[: top or 5]
+        labels = [(self.classes[label], float(probabilities[label])) for label in ranked]
+        return Prediction(labels, probabilities, unfamiliar, self.limits.check(videos[0].properties))
 
 
 def find_videos(path: Path, suffixes: Sequence[str]) -> list[Path]:
@@ -158,22 +205,28 @@ def main() -> int:
     # Windows would encode redirected output in a legacy code page, which lacks most characters.
     if isinstance(sys.stdout, io.TextIOWrapper):
         sys.stdout.reconfigure(encoding="utf-8", errors="surrogateescape")
-    table = csv.DictWriter(sys.stdout, ["video", "rank", "label", "probability", "problem"], lineterminator="\n")
+    table = csv.DictWriter(sys.stdout, COLUMNS, lineterminator="\n")
     table.writeheader()
     status = 0
+    summary = WarningSummary()
     for video in videos:
         try:
-            labels = classifier.labels(video, arguments.top)
+            prediction = classifier.predict(video, arguments.top)
         except (av.FFmpegError, VideoError) as error:
             print(f"{video}: {error}", file=sys.stderr)
             table.writerow({"video": video, "problem": error})
             status = 1
             continue
 
-        if not labels:
-            table.writerow({"video": video})
-        for rank, (label, probability) in enumerate(labels, 1):
-            table.writerow({"video": video, "rank": rank, "label": label, "probability": round(probability, 6)})
+        summary.add(str(video), prediction.warning, prediction.unfamiliar)
+        row = {"video": video, "unfamiliar": prediction.unfamiliar, "warning": prediction.warning}
+        if not prediction.labels:
+            table.writerow(row)
+        for rank, (label, probability) in enumerate(prediction.labels, 1):
+            table.writerow(row | {"rank": rank, "label": label, "probability": round(probability, 6)})
+
+    if summary.num_flagged:
+        print(summary, file=sys.stderr)
     return status
 
 

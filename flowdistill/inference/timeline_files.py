@@ -62,6 +62,15 @@ def _study_columns(timelines: Sequence[Timeline]) -> list[str]:
     return list(dict.fromkeys(column for one in observations for column in one.describe() if column != "region"))
 
 
+def _warning_columns(timelines: Sequence[Timeline]) -> list[str]:
+    return ["warning"] if any(timeline.warning for timeline in timelines) else []
+
+
+def _unfamiliar_cell(timeline: Timeline, first: int, last: int) -> bool | None:
+    """Return whether any row in a range is unfamiliar, or None if the model cannot tell."""
+    return bool(timeline.unfamiliar[first:last].any()) if timeline.has_familiarity else None
+
+
 def write_events(file: TextIO, timelines: Sequence[Timeline], folder: Path) -> None:
     """Write a CSV that ``fit`` reads, with one row per event.
 
@@ -78,16 +87,20 @@ def write_events(file: TextIO, timelines: Sequence[Timeline], folder: Path) -> N
     columns = ["path", "label", "start", "end", "score", "unfamiliar", "region"]
     if study_columns:
         columns += ["onset", "offset", *study_columns]
-    writer = csv.DictWriter(file, columns, extrasaction="ignore")
+    writer = csv.DictWriter(file, columns + _warning_columns(timelines), extrasaction="ignore")
     writer.writeheader()
 
     for timeline in timelines:
         observation = _observation(timeline)
         identity = observation.describe() | {"region": timeline.region}
+        if timeline.warning:
+            identity["warning"] = timeline.warning
         unmarked = replace(timeline, unfamiliar=timeline.unfamiliar & ~timeline.active.any(axis=1))
         events = [Event(BACKGROUND, *span) for span in unmarked.unfamiliar_spans] + timeline.events
         if not events:
-            writer.writerow(identity | {"path": _link(timeline.video, folder), "unfamiliar": False})
+            writer.writerow(
+                identity | {"path": _link(timeline.video, folder), "unfamiliar": _unfamiliar_cell(timeline, 0, 0)}
+            )
 
         for label, start, end, score in sorted(events, key=lambda event: event.start):
             first, last = (round((second - timeline.start) * timeline.fps) for second in (start, end))
@@ -98,7 +111,7 @@ def write_events(file: TextIO, timelines: Sequence[Timeline], folder: Path) -> N
                 "start": round(in_file.start, 3),
                 "end": round(in_file.end, 3),
                 "score": "" if label == BACKGROUND else f"{score:.4f}",
-                "unfamiliar": bool(timeline.unfamiliar[first : max(last, first + 1)].any()),
+                "unfamiliar": _unfamiliar_cell(timeline, first, max(last, first + 1)),
                 "onset": round(start - observation.start, 3),
                 "offset": round(end - observation.start, 3),
             }
@@ -108,11 +121,12 @@ def write_events(file: TextIO, timelines: Sequence[Timeline], folder: Path) -> N
 def write_probabilities(file: TextIO, timelines: Sequence[Timeline], _: Path) -> None:
     """Write a CSV with one row per frame and one column per class, which is empty in missing time."""
     writer = csv.writer(file)
-    columns = _study_columns(timelines)
+    columns = _study_columns(timelines) + _warning_columns(timelines)
     writer.writerow(("path", "frame", "second", *timelines[0].classes, "unfamiliar", "missing", "region", *columns))
     for timeline in timelines:
         observation = _observation(timeline)
-        identity = [timeline.region, *map(observation.describe().get, columns)]
+        cells = {"warning": timeline.warning} | observation.describe()
+        identity = [timeline.region, *map(cells.get, columns)]
         # If the sound starts first, frame 0 is later than 0 s.
         first_frame = 0.0 if observation.start else timeline.start
         for position, (row, is_missing) in enumerate(zip(timeline.probabilities, timeline.is_missing, strict=True)):
@@ -121,7 +135,7 @@ def write_probabilities(file: TextIO, timelines: Sequence[Timeline], _: Path) ->
             second = max(0.0, second - observation.offsets[index])
             frame = max(0, round((second - first_frame) * timeline.fps))
             values = ("" if is_missing else f"{value:.4f}" for value in row.tolist())
-            flags = (timeline.unfamiliar[position], is_missing)
+            flags = (_unfamiliar_cell(timeline, position, position + 1), is_missing)
             writer.writerow((observation.files[index], frame, f"{second:.3f}", *values, *flags, *identity))
 
 

@@ -36,8 +36,8 @@ from flowdistill.frames.reader import (
     VideoError,
     intact_frames,
 )
-from flowdistill.frames.sliding_windows import VideoReader
-from flowdistill.frames.views import slide
+from flowdistill.frames.sliding_windows import VideoReader, aspect_ratio
+from flowdistill.inference.limits import VideoProperties
 from flowdistill.inference.prediction import Prediction
 from flowdistill.temporal.regions import Region
 from pipeline_lib.config.data import FrameFormat
@@ -55,8 +55,6 @@ T = TypeVar("T")
 VideoFile: TypeAlias = str | os.PathLike[str] | bytes | BinaryIO
 Video: TypeAlias = "VideoFile | Frames"
 Source: TypeAlias = "VideoFile | Iterable[Frames]"
-ChooseFormat: TypeAlias = Callable[[float | None], FrameFormat]
-"""A function that chooses a model's frame format, given the frame rate of the source."""
 
 _MAX_BACKOFF_SECONDS = 30.0
 _CAMERA_TIMEOUT_SECONDS = 20.0
@@ -118,6 +116,7 @@ class Stream:
         frame_format: The frame format of ``crops``.
         reader: The decoder, which tracks the frame size and the missing time.
         regions: The name of each crop, which is empty for the whole frame.
+        boxes: The box of each crop, which is None for the whole frame.
         is_live: Whether the source keeps producing frames while it is not being read.
         connection: The open connection, if the source is a camera, a network stream or a pipe.
     """
@@ -127,6 +126,7 @@ class Stream:
     frame_format: FrameFormat
     reader: Reader
     regions: Sequence[str]
+    boxes: Sequence[Box | None] = (None,)
     is_live: bool = False
     connection: _Connection | None = None
 
@@ -142,13 +142,20 @@ class Stream:
         fps = stored_fps(reader.fps, frame_format)
         scaling = frame_format.model_dump(include={"short_side", "square", "normalize_contrast"})
         crops = reader.planes(fps, boxes=boxes_of(regions), **scaling)
-        return cls(crops, fps, frame_format, reader, [region.name if region else "" for region in regions])
+        return cls(
+            crops, fps, frame_format, reader, [region.name if region else "" for region in regions], boxes_of(regions)
+        )
 
-    def fork(self, frame_format: FrameFormat, regions: Sequence[Region | None]) -> "Stream":
+    def fork(self, frame_format: FrameFormat) -> "Stream":
         """Convert the same decoded frames to a second format. Neither stream may be read far ahead of the other."""
         reader = copy.copy(self.reader)
         self.reader.frames, reader.frames = itertools.tee(self.reader.frames)
+        regions = [Region(name, *box) if box else None for name, box in zip(self.regions, self.boxes, strict=True)]
         return replace(Stream.of(reader, frame_format, regions), is_live=self.is_live)
+
+    def properties(self, region: int, seconds: float | None = None) -> VideoProperties:
+        """Describe a window of the region with this index, as it was before resampling and scaling."""
+        return VideoProperties(seconds, self.reader.fps, aspect_ratio(self.boxes[region], self.reader.size))
 
     def missing(self, region: int) -> list[tuple[float, float]]:
         """Return the recent spans of missing time in the region with this index."""
@@ -226,14 +233,14 @@ def as_file(video: Any) -> Iterator[Path]:
 
 @contextmanager
 def open_stream(
-    source: Any, fps: float, choose_format: ChooseFormat, regions: Sequence[Region | None] = (None,)
+    source: Any, fps: float, frame_format: FrameFormat, regions: Sequence[Region | None] = (None,)
 ) -> Iterator[Stream]:
     """Open a source as a ``Stream``. Each frame is decoded once and then cropped to every region.
 
     Args:
         source: A video file, a camera address, a pipe or an iterable of frames.
         fps: The frame rate, which is used only for an iterable of frames.
-        choose_format: A function that returns the frame format, given the source's frame rate.
+        frame_format: The frame size and the maximum frame rate.
         regions: The regions to crop. None stands for the whole frame.
 
     Raises:
@@ -242,7 +249,7 @@ def open_stream(
 
     def stream(reader: Reader, connection: _Connection | None = None) -> Stream:
         is_live = is_camera(source) and connection is not None and connection.is_live
-        return replace(Stream.of(reader, choose_format(reader.fps), regions), is_live=is_live, connection=connection)
+        return replace(Stream.of(reader, frame_format, regions), is_live=is_live, connection=connection)
 
     name = without_secrets(source) if is_camera(source) else "the stream"
     is_pipe = hasattr(source, "read") and not (hasattr(source, "seekable") and source.seekable())
@@ -405,7 +412,7 @@ def watch(
         backoff = min(2 * backoff, _MAX_BACKOFF_SECONDS)
 
 
-def sliding_windows(streams: Sequence[Stream], length: int, step: int) -> Iterator[Window]:
+def sliding_windows(streams: Sequence[Stream], length: int, step: int, cover_end: bool = False) -> Iterator[Window]:
     """Yield sliding windows of ``length`` frames with a stride of ``step``.
 
     A stream that is shorter than ``length`` yields a single, shorter window. If the caller cannot keep up with a live
@@ -415,8 +422,9 @@ def sliding_windows(streams: Sequence[Stream], length: int, step: int) -> Iterat
         streams: The open source in one or more frame formats, starting with the lowest frame rate.
         length: Frames of the first stream per window.
         step: Frames of the first stream between two windows.
+        cover_end: Whether to add a window that ends with the last frame, if the stride would leave frames over.
     """
-    windows = _all_windows(streams, length, step)
+    windows = _all_windows(streams, length, step, cover_end)
     return newest(windows) if streams[0].is_live else windows
 
 
@@ -431,22 +439,29 @@ def _jpegs_per_tick(stream: Stream, ticks_per_second: float) -> Iterator[list[li
         yield [[simplejpeg.encode_jpeg_yuv_planes(*planes, quality) for planes in crops] for crops in frames]
 
 
-def _all_windows(streams: Sequence[Stream], length: int, step: int) -> Generator[Window, None, None]:
+def _all_windows(streams: Sequence[Stream], length: int, step: int, cover_end: bool) -> Generator[Window, None, None]:
     fps = streams[0].fps
     all_ticks = zip(*(_jpegs_per_tick(stream, fps) for stream in streams), strict=False)
+    recent: deque[tuple[list[list[bytes]], ...]] = deque(maxlen=length)
+
+    def window(end: int) -> Window:
+        videos = {}
+        for position, stream in enumerate(streams):
+            frames = [frame for tick in recent for frame in tick[position]]
+            regions = zip(*frames, strict=True)
+            videos[stream] = [JpegVideo.from_jpegs(jpegs, stream.fps, stream.frame_format.fps) for jpegs in regions]
+        return Window(videos, end / fps)
 
     with ExitStack() as stack:
         for stream in streams:
             stack.callback(stream.crops.close)
-        for index, ticks in enumerate(slide(all_ticks, length, step)):
-            if index > 0 and len(ticks) < length:
-                return
-            videos = {}
-            for position, stream in enumerate(streams):
-                frames = [frame for tick in ticks for frame in tick[position]]
-                regions = zip(*frames, strict=True)
-                videos[stream] = [JpegVideo.from_jpegs(jpegs, stream.fps, stream.frame_format.fps) for jpegs in regions]
-            yield Window(videos, (index * step + len(ticks)) / fps)
+        count = 0
+        for count, tick in enumerate(all_ticks, 1):
+            recent.append(tick)
+            if count >= length and (count - length) % step == 0:
+                yield window(count)
+        if recent and (count < length or (cover_end and (count - length) % step)):
+            yield window(count)
 
 
 def newest(windows: Generator[T, None, None], backlog: int = 1) -> Iterator[T]:

@@ -273,6 +273,8 @@ class FusedConfig(Section):
     """The color that each class of events has in ``flowdistill review``."""
     aspect_ratios: tuple[float, ...] = ()
     """The distinct ratios of width to height among the training videos or regions."""
+    training_clips: dict[str, tuple[float, float, float]] = {}
+    """For a clip classifier, the result of ``pipeline_lib.loading.training_clips.summarize_clips``."""
     finds_events: bool = False
     """Whether the model is an event detector, which was trained on recordings and scores sliding windows."""
     thresholds: tuple[float, ...] | None = None

@@ -35,6 +35,8 @@ class Timeline:
         point_classes: The classes whose events have no duration.
         colors: The color of each of ``event_classes`` in ``flowdistill review``.
         observation: The files, trial, subject and sheet columns that a prediction was made for.
+        warning: As in :class:`Prediction`.
+        has_familiarity: Whether the model detects unfamiliar video. If it does not, ``unfamiliar`` is all false.
 
     Examples:
         >>> probabilities = np.array([[0.9, 0.1], [0.2, 0.8], [0.4, 0.6]])
@@ -55,6 +57,8 @@ class Timeline:
     point_classes: tuple[str, ...] = ()
     observation: Observation | None = None
     colors: tuple[str, ...] = ()
+    warning: str = ""
+    has_familiarity: bool = True
 
     @property
     def seconds(self) -> float:
@@ -93,7 +97,7 @@ class Timeline:
             active = (self.probabilities >= np.array(self.threshold))[:, is_event]
         else:
             # A loop over the few classes is several times faster than `argmax` over the many short rows.
-            columns = self.probabilities.T[is_event]
+            columns = self.probabilities.T if is_event.all() else self.probabilities.T[is_event]
             highest = columns.max(axis=0, initial=0)
             is_open = columns.sum(axis=0) >= self.threshold
             active = np.zeros(columns.shape, bool).T
@@ -161,7 +165,9 @@ class Timeline:
         slopes = np.diff(columns, append=columns[:, -1:])
         interpolated = slopes.take(previous_rows, axis=1)
         interpolated *= fractions
-        interpolated += columns.take(previous_rows, axis=1)
+        # With hundreds of classes, a second array of this size would dominate the memory.
+        for values, column in zip(interpolated, columns, strict=True):
+            values += column.take(previous_rows)
         return replace(self, probabilities=interpolated[:-1].T, unfamiliar=interpolated[-1] > 0.5, fps=fps)
 
     def map_paths(self, convert: Callable[[str], str]) -> Self:

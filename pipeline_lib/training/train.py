@@ -45,6 +45,7 @@ from pipeline_lib.config.stage_modules import training_modules
 from pipeline_lib.loading.batches import input_clip, to_model_input
 from pipeline_lib.loading.index import ClipIndex
 from pipeline_lib.loading.sampling import INITIALIZATION, generator
+from pipeline_lib.loading.training_clips import summarize_index
 from pipeline_lib.models import batch_norm
 from pipeline_lib.models.base import LOGITS, TwoStreams, VideoNetwork
 from pipeline_lib.models.build import autocast, autocast_dtype, build_network, load_network, to_device
@@ -629,6 +630,7 @@ def _finish(
         "specification": spec.model_dump(mode="json"),
         "provenance": stage.record | companion_digests([log_path, spec_path]),
         "config": config.model_dump(mode="json"),
+        "training_clips": summarize_index(index),
     }
     save_weights(stage.output, network.state_dict(), metadata | clip_stats)
     stage.finish(measurements | clip_stats, [log_path, spec_path])

@@ -1,30 +1,12 @@
 """Run an exported model using nothing but its folder."""
 
 import csv
-import json
-import re
 import subprocess
 import sys
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from pathlib import Path
 
-HARNESS = """
-import sys
-for path in sys.argv[1:]:
-    labels, probabilities, unfamiliar = classify(path)
-    print(json.dumps({"labels": labels, "probabilities": probabilities.tolist(), "unfamiliar": unfamiliar}))
-assert not {"torch", "pipeline_lib", "flowdistill"} & set(sys.modules)
-"""
-
-
-def follow_card(folder: Path, videos: Iterable[Path | str]) -> list[dict]:
-    """Classify videos with the ONNX script of the model card of a ``fit``."""
-    script = re.findall(r"```python\n(.*?)```", (folder / "README.md").read_text(), re.DOTALL)[-1]
-    script = script.replace('print(classify("video.mp4"))', HARNESS)
-    paths = [Path(video).absolute() for video in videos]
-    output = subprocess.check_output([sys.executable, "-c", script, *paths], cwd=folder)
-    return [json.loads(line) for line in output.splitlines()]
-
+import numpy as np
 
 WITHOUT_PROJECT = """
 import os, runpy, sys
@@ -43,3 +25,11 @@ def run_script(folder: Path, *arguments: object, python: Path | str = sys.execut
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     assert done.returncode == status and "Traceback" not in done.stderr, done.stderr
     return list(csv.DictReader(done.stdout.splitlines()))
+
+
+def script_probabilities(folder: Path, videos: Iterable[Path | str], classes: Sequence[str]) -> np.ndarray:
+    """Return the probabilities (videos, classes) that the ``predict.py`` of an export prints."""
+    names = list(map(str, videos))
+    rows = run_script(folder, *names, "--top", len(classes))
+    printed = {(row["video"], row["label"]): float(row["probability"]) for row in rows}
+    return np.array([[printed[name, label] for label in classes] for name in names])

@@ -15,7 +15,7 @@ import numpy as np
 import pandas as pd
 import psutil
 import pytest
-from model_card import follow_card
+from model_card import run_script
 from sklearn.linear_model import RidgeClassifier
 from small_fit import CLASSES, flowdistill, square_frames, write_clips, write_video
 from tiny_backbones import tiny_backbone
@@ -102,9 +102,9 @@ def test_predict_and_the_export_agree_on_new_videos(fitted: Path, monkeypatch: p
     predictions = predict_new_videos()
 
     assert main(["export", "my run"]) == 0
-    results = follow_card(Path("my run/export"), predictions["video"])
-    assert [result["labels"] for result in results] == [[label] for label in predictions["label"]]
-    assert [max(result["probabilities"]) for result in results] == pytest.approx(predictions["probability"], abs=0.05)
+    results = run_script(Path("my run/export"), *predictions["video"], "--top=1")
+    assert [result["label"] for result in results] == list(predictions["label"])
+    assert [float(result["probability"]) for result in results] == pytest.approx(predictions["probability"], abs=0.05)
 
 
 @pytest.mark.slow

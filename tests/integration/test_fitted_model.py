@@ -16,7 +16,7 @@ import pandas as pd
 import pytest
 import torch
 from documents import REPOSITORY, blocks
-from model_card import follow_card
+from model_card import script_probabilities
 from safetensors.torch import load_file, save_file
 from small_fit import flowdistill, square_frames, write_video
 from small_project import wait_for
@@ -96,10 +96,11 @@ def test_the_model_card_script_reproduces_the_labels_of_predict(
         videos.append(tmp_path / f"{name}.mp4")
     ffmpeg("-display_rotation", 180, "-i", videos[0], "-c", "copy", tmp_path / "rotated.mp4")
     videos.append(tmp_path / "rotated.mp4")
-    for video, result in zip(videos, follow_card(tmp_path / "export", videos), strict=True):
+    exported = script_probabilities(tmp_path / "export", videos, predictor.classes)
+    for video, probabilities in zip(videos, exported, strict=True):
         prediction = predictor.predict(video)
-        assert result["labels"] == [prediction.labels[0][0]], video
-        np.testing.assert_allclose(result["probabilities"], prediction.probabilities, atol=0.1, err_msg=str(video))
+        assert probabilities.argmax() == prediction.probabilities.argmax(), video
+        np.testing.assert_allclose(probabilities, prediction.probabilities, atol=0.1, err_msg=str(video))
     assert "normalize_contrast" not in caplog.text
     copy = load_model(tmp_path / "export/model.safetensors")
     np.testing.assert_array_equal(copy.predict(video).probabilities, prediction.probabilities)

@@ -80,7 +80,7 @@ class StudyResults:
         """
         timelines = list(timelines)
         ethograms = [Ethogram.from_timeline(timeline) for timeline in timelines]
-        if not isinstance(model.config, FusedConfig):
+        if model.members != (model,) or not isinstance(model.config, FusedConfig):
             return cls(ethograms)
 
         agreements = model.config.agreement

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 import torch
 from known_models import color_meter
-from model_card import follow_card
+from model_card import script_probabilities
 from small_fit import square_frames, write_video
 from small_tree import make_run, training_spec
 from synthetic_features import SPEC
@@ -102,8 +102,8 @@ def test_the_onnx_export_includes_the_experiment(name, tmp_path):
     assert "appearance" in model.config.encoders
     model.export(tmp_path / "export")
     video = tmp_path / "clips/rise/rise00x.mp4"
-    (answer,) = follow_card(tmp_path / "export", [video])
-    np.testing.assert_allclose(answer["probabilities"], model.predict(video).probabilities, atol=0.01)
+    (exported,) = script_probabilities(tmp_path / "export", [video], model.classes)
+    np.testing.assert_allclose(exported, model.predict(video).probabilities, atol=0.01)
 
 
 @pytest.mark.parametrize("metadata", [{}, {"config": {"modality": "rgb"}}])

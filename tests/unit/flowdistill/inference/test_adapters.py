@@ -22,10 +22,10 @@ from flowdistill.frames.sliding_windows import Timing
 from flowdistill.inference import adapters, features, hmm
 from flowdistill.inference.encoder_plugins import load_encoder_plugins
 from flowdistill.inference.fused_onnx import make_example
+from flowdistill.inference.limits import VideoProperties
 from flowdistill.inference.video import open_stream
 from flowdistill.runs.layout import RunLayout
 from flowdistill.runs.spec import EncoderOptions, FeatureRequest, FeatureSpec, FusedConfig
-from pipeline_lib.config.experiments import EvalConfig
 from pipeline_lib.models.io import save_weights
 
 PLUGIN = """
@@ -158,28 +158,24 @@ def test_unsupported_options_are_refused(clock_model, tmp_path):
 @pytest.mark.parametrize(
     ("training", "check", "accepted", "unusual"),
     [
-        ({"window": 1.5}, "check_length", [0.3, 20], [0.29, 20.5]),
-        ({"window": 7.0}, "check_length", [1.4, 35], [1.3, 36]),
-        ({"aspect_ratios": (1.5, 2.0)}, "check_shape", [1.2, 1.7, 2.5], [1.1, 2.6]),
-        ({"fps": 9.0}, "frame_format", [None, 4.5, 60], [4.4]),
-        ({"fps": 60.0}, "frame_format", [7], [6.9]),
+        ({"window": 2.0}, "seconds", [0.5, 6], [0.4, 6.1]),
+        ({"training_clips": {"seconds": (1, 2, 8)}}, "seconds", [0.5, 12], [0.4, 12.1]),
+        ({"aspect_ratios": (1.5, 2.0)}, "aspect_ratio", [1.2, 1.7, 2.5], [1.1, 2.6]),
+        ({"fps": 9.0}, "fps", [None, 4.5, 60], [4.4]),
+        ({"fps": 60.0}, "fps", [7], [6.9]),
     ],
 )
-def test_only_video_that_differs_greatly_from_training_gets_a_warning(
-    clock_model, caplog, training, check, accepted, unusual
-):
+def test_only_video_that_differs_greatly_from_training_gets_a_warning(clock_model, training, check, accepted, unusual):
     adapter = clock_model(**training).adapter
     for value in accepted + unusual:
-        caplog.clear()
-        getattr(adapter, check)(value, "a.mkv")
-        assert ("a.mkv" in caplog.text) == (value in unusual), value
+        assert bool(adapter.limits.check(VideoProperties(**{check: value}))) == (value in unusual), value
 
 
 def test_a_stream_warns_about_the_region_with_an_unusual_shape(clock_model, caplog):
     model = clock_model(aspect_ratios=(1.5, 2.0))
-    list(model.stream(TWO_ARENAS[:2], regions=[REGIONS[0], Region("both", 0, 0, 96, 32)]))
+    list(model.stream(TWO_ARENAS[:32], regions=[REGIONS[0], Region("both", 0, 0, 96, 32)]))
     (message,) = caplog.messages
-    assert re.match(r"both\D+3\.00\D+2\.00", message)
+    assert re.search(r"both\D+3\.00.*2\.50", message)
 
 
 @both_kinds
@@ -258,9 +254,9 @@ def test_a_detector_marks_the_steps_in_a_gap_as_missing_in_every_region(clock_mo
 
 def test_windows_that_a_live_stream_skips_get_the_scores_of_the_next_one(clock_model, monkeypatch):
     monkeypatch.setattr(adapters, "newest", lambda windows, _: (item for item in windows if item[0] not in (4, 5, 6)))
-    with open_stream(FRAMES[:48], FPS, lambda _: FORMAT) as stream:
+    with open_stream(FRAMES[:48], FPS, FORMAT) as stream:
         adapter = clock_model(finds_events=True).adapter
-        predictions = list(adapter.stream(replace(stream, is_live=True), 0.4, None, EvalConfig()))
+        predictions = list(adapter.stream(replace(stream, is_live=True), 0.4))
     assert_shows([predictions[step].probabilities for step in (5, 6, 8)], [3.0, 3.0, 3.4])
 
 

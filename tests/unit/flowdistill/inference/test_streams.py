@@ -62,7 +62,7 @@ def camera(filters: str = "null") -> Iterator[Stream]:
         stack.callback(server.kill)
         for _ in range(100):
             try:
-                stream = stack.enter_context(open_stream(address, 0, lambda _: FrameFormat(short_side=HEIGHT)))
+                stream = stack.enter_context(open_stream(address, 0, FrameFormat(short_side=HEIGHT)))
                 break
             except UserError:
                 time.sleep(0.1)
@@ -257,12 +257,12 @@ def test_a_url_with_a_size_but_no_duration_is_not_live(tmp_path: Path) -> None:
     )
     with HTTPServer(("127.0.0.1", 0), partial(SimpleHTTPRequestHandler, directory=tmp_path)) as server:
         threading.Thread(target=server.handle_request, daemon=True).start()
-        with open_stream(f"http://127.0.0.1:{server.server_port}/a.h264", 0, lambda _: FORMAT) as stream:
+        with open_stream(f"http://127.0.0.1:{server.server_port}/a.h264", 0, FORMAT) as stream:
             assert not stream.is_live
 
 
 def test_a_network_stream_is_live_and_keeps_its_rate_size_and_gaps(encoded: bytes, clock: Clock) -> None:
-    with serving(encoded) as address, open_stream(address, 0, lambda _: FORMAT) as stream:
+    with serving(encoded) as address, open_stream(address, 0, FORMAT) as stream:
         assert (stream.is_live, stream.fps, stream.reader.size) == (True, FPS, (48, 32))
         assert list(sliding_windows([stream], 6, 4))[-1].second == 3
     np.testing.assert_allclose(stream.missing(0), [(1.2, 2.6)])
