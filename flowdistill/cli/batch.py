@@ -11,14 +11,15 @@ import time
 from collections import deque
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar, Literal
 
 from pydantic import BaseModel
 
 from flowdistill.cli.common import STDIN, ModelOptions
-from flowdistill.inference.batch import WRITERS, Batch, BatchRecord, RankedClass, Worker
+from flowdistill.inference.batch import WRITERS, Batch, BatchRecord, Clip, RankedClass, Worker, video_of
+from flowdistill.inference.limits import WarningSummary
 from flowdistill.inference.prediction import Prediction
 from flowdistill.inference.stream_log import append_results
 from flowdistill.inference.video import without_secrets
@@ -28,6 +29,7 @@ from pipeline_lib.artifacts.job_status import JobStatus, publish, start_job
 from pipeline_lib.artifacts.journal import part_folder
 from pipeline_lib.artifacts.locks import artifact_lock
 from pipeline_lib.datasets.annotation_files import read_lines
+from pipeline_lib.datasets.clip_lists import Segment, read_clips
 from pipeline_lib.datasets.matching import UNKNOWN_FILES, VIDEO_SUFFIXES, FileIndex, unknown_files
 from pipeline_lib.utils.cpu import cores
 from pipeline_lib.utils.errors import UserError, first_few
@@ -86,6 +88,24 @@ def expand_videos(patterns: Iterable[str]) -> dict[str, str]:
     return videos
 
 
+def expand_clips(patterns: Iterable[str]) -> dict[Clip, str]:
+    """Expand patterns as ``expand_videos`` does, and also tables of clips."""
+    clips: dict[Clip, str] = {}
+    for pattern in patterns:
+        path = as_path(pattern)
+        if path.suffix.lower() in (".csv", ".tsv") and path.is_file():
+            clips |= dict.fromkeys(read_clips(path), "") or {pattern: "the table is empty"}
+        else:
+            clips.update(expand_videos([pattern]).items())
+    return clips
+
+
+def refuse_segments(clips: Iterable[Clip], command: str, remedy: str = "") -> None:
+    """Raise ``UserError`` if a command that takes only whole videos was given a table with times."""
+    if any(isinstance(clip, Segment) for clip in clips):
+        raise UserError(f"{command} does not take a table with `start` and `end`. Pass the video files{remedy}.")
+
+
 def to_result(video: str, prediction: Prediction, top: int | None) -> BatchRecord:
     """Convert a prediction to a row of the output.
 
@@ -103,15 +123,23 @@ def to_result(video: str, prediction: Prediction, top: int | None) -> BatchRecor
         problem="missing" if prediction.missing else None,
         classes=[RankedClass(label=label, probability=round(value, 6)) for label, value in ranked],
         unfamiliar=prediction.unfamiliar,
+        warning=prediction.warning or None,
         num_frames=prediction.num_frames,
         num_clips=prediction.num_clips,
     )
 
 
+def load_average(models: Iterable[str], average: Literal["scores", "logits"], options: ModelOptions) -> "Predictor":
+    """Load one model, or several as an ensemble with equal weights."""
+    from flowdistill.inference.load import average_models
+
+    return average_models([options.load(name) for name in models], average)
+
+
 class Classify(BaseModel):
     """The settings of `predict` for video files."""
 
-    columns: ClassVar = ("video", "rank", "label", "probability", "unfamiliar", "problem")
+    columns: ClassVar = ("video", "rank", "label", "probability", "unfamiliar", "problem", "warning")
     models: list[str]
     average: Literal["scores", "logits"]
     num_clips: int | Literal["all_frames"] | None
@@ -120,13 +148,17 @@ class Classify(BaseModel):
 
     def start(self, options: ModelOptions) -> Worker:
         """Load the models."""
-        from flowdistill.inference.load import average_models
-
-        predictor = average_models([options.load(name) for name in self.models], self.average)
+        predictor = load_average(self.models, self.average, options)
         predictor.check_classifier(self.num_clips, self.num_crops)
+        if predictor.finds_events:
+            raise UserError(f"{predictor.name} detects events in long recordings. Add --timeline to use it.")
 
-        def run(video: str) -> BatchRecord:
-            prediction = predictor.predict(video, num_clips=self.num_clips, num_crops=self.num_crops)
+        def run(clip: Clip) -> BatchRecord:
+            video = video_of(clip)
+            segment = (clip.start, clip.end) if isinstance(clip, Segment) else None
+            prediction = predictor.predict(
+                video, num_clips=self.num_clips, num_crops=self.num_crops, segment=segment, warn=False
+            )
             return to_result(video, prediction, self.top)
 
         return Worker(run, predictor.digest)
@@ -148,7 +180,8 @@ class Embed(BaseModel):
             )
         predictor = options.load(self.model)
 
-        def run(video: str) -> BatchRecord:
+        def run(clip: Clip) -> BatchRecord:
+            video = video_of(clip)
             return BatchRecord(video=video, features=predictor.features(video).numpy().tobytes())
 
         return Worker(run, predictor.digest)
@@ -179,7 +212,8 @@ class Extract(BaseModel):
         extractor = Extractor(models, self.stride, self.window, self.transpose, options.device, num_threads)
         extractor.claim(self.folder)
 
-        def run(video: str) -> BatchRecord:
+        def run(clip: Clip) -> BatchRecord:
+            video = video_of(clip)
             path = as_path(video)
             file = self.folder / f"{path.stem}.npy"
             print(extractor.write(path, file), flush=True)
@@ -203,25 +237,26 @@ class ShardJob(BaseModel):
 
 @dataclass
 class Tally:
-    """Running counts of the videos that succeeded, failed or were unfamiliar."""
+    """Running counts of the videos that succeeded, failed or were flagged."""
 
     num_done: int = 0
     num_failed: int = 0
-    num_unfamiliar: int = 0
+    warnings: WarningSummary = field(default_factory=WarningSummary)
 
     def count(self, results: Iterable[BatchRecord]) -> Iterator[BatchRecord]:
-        """Yield each result unchanged, after counting it and printing its error, if any."""
+        """Yield each result unchanged, after counting it and printing its error. Summarize the warnings at the end."""
         for result in results:
             if result.problem:
-                print(f"{result.video}: {result.problem}", file=sys.stderr, flush=True)
+                print(f"{result.name}: {result.problem}", file=sys.stderr, flush=True)
                 self.num_failed += 1
             else:
                 self.num_done += 1
-                self.num_unfamiliar += bool(result.unfamiliar)
+                self.warnings.add(result.name, result.warning, result.unfamiliar)
             yield result
+        self.warnings.print()
 
     def __str__(self) -> str:
-        counts = {"failed": self.num_failed, "unlike the training videos": self.num_unfamiliar}
+        counts = {"failed": self.num_failed, "flagged as unreliable": self.warnings.num_flagged}
         return ", ".join([f"{self.num_done} done", *(f"{count} {what}" for what, count in counts.items() if count)])
 
     @property
@@ -230,28 +265,28 @@ class Tally:
         return 0 if self.num_done and not self.num_failed else 1
 
 
-def iterate_results(task: Task, options: ModelOptions, videos: Mapping[str, str]) -> Iterator[BatchRecord]:
+def iterate_results(task: Task, options: ModelOptions, videos: Mapping[Clip, str]) -> Iterator[BatchRecord]:
     """Process videos one by one, and yield their results without storing them.
 
     Args:
         task: What to compute.
         options: How to load the models.
-        videos: From ``expand_videos``.
+        videos: From ``expand_clips``.
     """
     worker = task.start(options)
     for video, problem in videos.items():
-        yield BatchRecord(video=printable(video), problem=problem) if problem else worker.try_video(video)
+        yield BatchRecord(video=printable(video_of(video)), problem=problem) if problem else worker.try_video(video)
 
 
 def write_results(
-    task: Task, options: ModelOptions, videos: Mapping[str, str], output: Path, profile: Path | None
+    task: Task, options: ModelOptions, videos: Mapping[Clip, str], output: Path, profile: Path | None
 ) -> int:
     """Process videos in resumable shards, and write one table.
 
     Args:
         task: What to compute.
         options: How to load the models.
-        videos: From ``expand_videos``.
+        videos: From ``expand_clips``.
         output: The table, whose suffix selects the format.
         profile: The Snakemake profile that runs the shards, or None to run them in this process.
 
@@ -278,7 +313,7 @@ def write_results(
         stored = batch.stored()
         first = next((stored[video].read() for video in videos if video in stored and stored[video].identity), None)
         results = tally.count(
-            BatchRecord(video=printable(video), problem=problem) if problem else stored[video].read()
+            BatchRecord(video=printable(video_of(video)), problem=problem) if problem else stored[video].read()
             for video, problem in videos.items()
         )
 
@@ -287,8 +322,11 @@ def write_results(
             print(f"No video could be processed, so {output} was not written.", file=sys.stderr)
         else:
             num_features = len(first.features or b"") // 4 if first else 0
+            columns = list(task.columns)
+            if any(isinstance(video, Segment) for video in videos):
+                columns[1:1] = ["start", "end"]
             with atomic_path(output) as temporary:
-                WRITERS[output.suffix](temporary, results, task.columns, num_features)
+                WRITERS[output.suffix](temporary, results, columns, num_features)
             print(f"{output}: {tally}")
 
     shutil.rmtree(work_folder, ignore_errors=True)
@@ -347,7 +385,9 @@ def _format_result(result: BatchRecord) -> str:
     if result.second is not None:
         labels = ", ".join(map(" ".join, rows))
         return "  ".join(filter(None, [result.time, f"{result.second:8.2f} s", result.region, labels + mark]))
-    return f"{result.video}{mark}\n{text_table(['label', 'probability'], rows)}\n"
+    if result.warning:
+        mark += f" ({result.warning})"
+    return f"{result.name}{mark}\n{text_table(['label', 'probability'], rows)}\n"
 
 
 def run_shard(shard: str, log: Path, threads: int) -> None:

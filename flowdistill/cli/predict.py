@@ -8,7 +8,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Literal, TextIO
+from typing import TYPE_CHECKING, Annotated, Any, Literal, TextIO
 
 from typer import Argument, Option
 
@@ -30,6 +30,7 @@ if TYPE_CHECKING:
 _model_option = partial(Option, rich_help_panel="Pretrained models and experiments")
 _clip_option = partial(Option, rich_help_panel="Clips")
 _stream_option = partial(Option, rich_help_panel="Streams")
+_window_option = partial(Option, rich_help_panel="Sliding windows (streams and timelines)")
 _timeline_option = partial(Option, rich_help_panel="Long recordings (with --timeline)")
 
 _NO_REGIONS = "{} has no regions, so its whole frame is scored. Define regions with --region."
@@ -82,8 +83,8 @@ def predict(
         Argument(
             help="The model, followed by the videos. The model is an output folder of `distill`, `fit` or `export`, an "
             "experiment, or a weights file. Omit it if you use --experiment or --weights. Videos can be files, "
-            "folders, globs, s3:// URLs or .txt lists of paths, or a single stream: camera:0, rtsp://…, or - for "
-            "standard input."
+            "folders, globs, s3:// URLs, .txt lists of paths, .csv tables with the columns path and optionally start "
+            "and end, or a single stream: camera:0, rtsp://…, or - for standard input."
         ),
     ],
     experiment: Annotated[
@@ -111,11 +112,18 @@ def predict(
         _clip_option(help="The number of spatial crops per clip.", show_default="as in the evaluation"),
     ] = None,
     every: Annotated[
-        float | None, _stream_option(help="Seconds between predictions, for a stream or --boxes.", show_default="1")
+        float | None,
+        _window_option(
+            help="Seconds between predictions. For files, this implies --timeline, unless you pass --boxes.",
+            show_default="1, or half a window for a timeline",
+        ),
     ] = None,
     window: Annotated[
         float | None,
-        _stream_option(help="The seconds of video that each prediction is based on.", show_default="as in training"),
+        _window_option(
+            help="The seconds of video that each prediction is based on. For files, this implies --timeline.",
+            show_default="as in training",
+        ),
     ] = None,
     boxes: Annotated[
         str | None,
@@ -133,7 +141,7 @@ def predict(
         ),
     ] = None,
     timeline: Annotated[
-        bool, _timeline_option("--timeline", help="Detect events in long recordings, using a model from `fit`.")
+        bool, _timeline_option("--timeline", help="Locate the actions in untrimmed videos of any length.")
     ] = False,
     region: Annotated[
         list[str] | None,
@@ -169,33 +177,36 @@ def predict(
 
     Watch a camera: `flowdistill predict run rtsp://host/live -o log.csv`
     """
+    from flowdistill.cli import batch
     from flowdistill.inference.video import is_camera, without_secrets
-    from flowdistill.runs.spec import find_model
 
     outputs = outputs or []
     models = [*(experiment or ()), *(weights or ())]
     if not models:
         run, *videos = videos
-        _check_run(run, videos, outputs, timeline_options)
-        is_fit = find_model(Path(run)) is not None
-        common.reject_options(run, root=is_fit and options.root != common.DEFAULT_ROOT)
-        common.reject_options(f"{run}, which is not a model from `fit`", timeline=timeline and not is_fit)
+        _check_run(run, videos, options.root, timeline_options)
         models = [run]
     common.reject_options("a single model", average=len(models) == 1 and average)
     _check_positive(every=every, window=window)
+    _protect_inputs(models, videos, [*outputs, timeline_options.probabilities, timeline_options.summary])
+    num_clips = common.parse_clips(clips) if clips else None
+    load = partial(batch.load_average, models, average or "scores", options)
 
     has_camera = any(map(is_camera, videos))
     is_stream = has_camera or common.STDIN in videos
+    timeline |= bool(window or every) and not is_stream and not boxes
     common.reject_options("files and pipes", reconnect=not has_camera and reconnect is not None)
     common.reject_options("video files without --timeline", region=not (timeline or is_stream) and region)
     regions = _choose_regions(region, Path(models[0])) if timeline or is_stream else {}
 
     if timeline:
-        common.reject_options("--timeline", experiment=experiment, weights=weights, top=top, json=as_json, boxes=boxes)
-        common.reject_options("--timeline", clips=clips, crops=crops, every=every, window=window, profile=profile)
+        common.reject_options(
+            "a timeline (--timeline, --window or --every)", top=top, json=as_json, boxes=boxes, profile=profile
+        )
         if is_stream:
             raise UserError("--timeline needs video files. To get live predictions for a stream, omit --timeline.")
-        return _write_timelines(models[0], videos, regions, outputs, timeline_options, options)
+        settings = {"window": window, "every": every, "num_clips": num_clips, "num_crops": crops}
+        return _write_timelines(load(), Path(models[0]), videos, regions, outputs, timeline_options, settings)
 
     common.reject_options(
         "predictions without --timeline",
@@ -219,17 +230,12 @@ def predict(
         common.reject_options(f"--boxes {boxes}", every=boxes.endswith(".csv") and every)
         return _detect(options.load(models[0]), as_path(videos[0]), boxes, output, every or 1.0, top or 3)
 
-    from flowdistill.cli import batch
-
-    num_clips = common.parse_clips(clips) if clips else None
     if is_stream:
-        from flowdistill.inference.load import average_models
-
         if len(videos) > 1:
             raise UserError("A stream cannot be combined with other videos.")
         common.reject_options("a stream", profile=profile)
         return batch.predict_stream(
-            average_models([options.load(name) for name in models], average or "scores"),
+            load(),
             videos[0],
             output,
             top,
@@ -242,13 +248,11 @@ def predict(
             reconnect=math.inf if reconnect is None else reconnect,
         )
 
-    common.reject_options("video files", every=every, window=window)
-    _check_classifiers(models)
     if profile and not output:
         raise UserError("--profile needs --output.")
 
     task = batch.Classify(models=models, average=average or "scores", num_clips=num_clips, num_crops=crops, top=top)
-    files = batch.expand_videos(videos)
+    files = batch.expand_clips(videos)
     if output:
         return batch.write_results(task, options, files, output, profile)
     return batch.print_results(batch.iterate_results(task, options, files), as_json)
@@ -302,8 +306,10 @@ def _regions_of(regions: Regions, video: str) -> list[Region]:
     return matches
 
 
-def _check_run(run: str, videos: list[str], outputs: list[Path], timeline_options: TimelineOptions) -> None:
-    from flowdistill.runs.options import annotation_files
+def _check_run(run: str, videos: list[str], root: Path, timeline_options: TimelineOptions) -> None:
+    from flowdistill.inference.export import ENSEMBLE_FILE
+    from flowdistill.runs.layout import FUSION
+    from pipeline_lib.artifacts.layout import Layout
     from pipeline_lib.datasets.matching import VIDEO_SUFFIXES
 
     has_videos = videos or timeline_options.sheet not in (None, "none")
@@ -312,19 +318,24 @@ def _check_run(run: str, videos: list[str], outputs: list[Path], timeline_option
             "Give a model followed by video files, folders or a stream, as in `predict MODEL VIDEO`. You can also "
             "select the model with --experiment or --weights, and the videos of a timeline with --sheet."
         )
-    for path in filter(None, [*outputs, timeline_options.probabilities, timeline_options.summary]):
-        common.check_output(path, inputs=annotation_files(Path(run)))
+
+    # An experiment takes precedence over a folder of the same name.
+    has_weights = any(Path(run, name).is_file() for name in ("", FUSION, ENSEMBLE_FILE))
+    if has_weights and not Layout(root).evaluated(Path(run).name, 1, 0):
+        common.reject_options(run, root=root != common.DEFAULT_ROOT)
 
 
-def _check_classifiers(models: Iterable[str]) -> None:
-    """Raise ``UserError`` if a model detects events, which would otherwise fail on every video."""
-    from flowdistill.runs.spec import find_model
-    from pipeline_lib.artifacts.provenance import read_metadata
+def _protect_inputs(models: Sequence[str], videos: Sequence[str], outputs: Iterable[Path | None]) -> None:
+    """Raise ``UserError`` if an output would overwrite a table of clips, or the labels that a model was trained on."""
+    from flowdistill.runs.distill_folder import DistillFolder
+    from flowdistill.runs.options import annotation_files
 
+    inputs = [Path(video) for video in videos if "://" not in video]
     for model in models:
-        path = find_model(Path(model))
-        if path is not None and read_metadata(path)["config"].get("finds_events"):
-            raise UserError(f"{model} detects events in long recordings. Add --timeline to use it.")
+        folder = DistillFolder.find(model)
+        inputs += folder.annotation_files() if folder else annotation_files(Path(model))
+    for path in filter(None, outputs):
+        common.check_output(path, inputs=inputs)
 
 
 def _detect(predictor: "Predictor", video: Path, boxes: str, output: Path | None, every: float, k: int) -> int:
@@ -372,14 +383,15 @@ def features(
 
     If the command is interrupted, run it again to resume.
     """
-    from flowdistill.cli.batch import Embed, Extract, expand_videos, write_results
+    from flowdistill.cli.batch import Embed, Extract, expand_clips, refuse_segments, write_results
 
-    files = expand_videos(videos)
+    files = expand_clips(videos)
+    refuse_segments(files, "features")
     if output.suffix in (".csv", ".parquet"):
         common.reject_options("one vector per video", stride=stride, flow=flow, window=window, layout=layout)
-        common.check_output(output, (output.suffix,))
+        common.check_output(output, (output.suffix,), inputs=map(Path, videos))
         return write_results(Embed(model=model), options, files, output, profile)
-    stems = Counter(Path(video).stem for video, problem in files.items() if not problem)
+    stems = Counter(Path(str(video)).stem for video, problem in files.items() if not problem)
     for stem, count in stems.items():
         if count > 1:
             raise UserError(
@@ -488,50 +500,57 @@ def _print_length_hints(predictor: "Predictor", timelines: Sequence["Timeline"])
     """Point out videos that look like pieces of one recording, or that are too short for a model of events."""
     from flowdistill.labels.hints import context_hints, pieces_hints
 
-    if predictor.config.finds_events:
+    if predictor.finds_events:
         seconds = {one.video: one.seconds for one in timelines if one.observation and one.observation.is_whole_file}
         for hint in pieces_hints(seconds) + context_hints(seconds, predictor.config.window):
             print(hint, file=sys.stderr)
 
 
 def _write_timelines(
-    run: str,
+    predictor: "Predictor",
+    run: Path,
     patterns: Sequence[str],
     regions: Regions,
     outputs: Sequence[Path],
     timeline_options: TimelineOptions,
-    options: common.ModelOptions,
+    settings: dict[str, Any],
 ) -> int:
     """Predict a timeline for each video, and write all of them to each output. Return 1 if a video failed."""
-    from flowdistill.cli.batch import expand_videos
+    from flowdistill.cli.batch import expand_clips, refuse_segments
     from flowdistill.inference import timeline_files as files
+    from flowdistill.inference.limits import WarningSummary
 
-    problems = expand_videos(patterns)
-    videos = [video for video, problem in problems.items() if not problem]
+    predictor.check_classifier(settings["num_clips"], settings["num_crops"])
+    predictor.check_windows(settings["window"], settings["every"])
+    problems = expand_clips(patterns)
+    refuse_segments(problems, "--timeline", ", or list trials with --sheet")
+    videos = [str(video) for video, problem in problems.items() if not problem]
     for pattern in filter(problems.get, problems):
         print(f"{pattern}: {problems[pattern]}.", file=sys.stderr)
     if patterns and not videos:
         return 1
 
-    observations = _choose_observations(Path(run), timeline_options.sheet, videos, regions)
-    predictor = options.load(run)
+    observations = _choose_observations(run, timeline_options.sheet, videos, regions)
     writers = _timeline_writers(predictor, outputs, timeline_options, observations)
-    if not predictor.config.finds_events:
+    if not predictor.finds_events:
         common.reject_options("a model of trimmed clips", threshold=timeline_options.threshold)
 
     # Scored windows are cached until the outputs are written, so that an interrupted command can resume.
     cache = writers[0][0].with_name(f".{writers[0][0].name}.part") if writers else None
     timelines = []
+    warnings = WarningSummary()
     has_failed = any(problems.values())
     for trial in group_by_trial(observations):
         video = trial[0].name
         try:
-            for timeline in predictor.timelines(trial, cache=cache):
+            for timeline in predictor.timelines(trial, **settings, cache=cache, warn=False):
+                warnings.add(timeline.name, timeline.warning)
                 timelines.append(replace(timeline, threshold=timeline_options.threshold or timeline.threshold))
         except UserError as error:
             has_failed = True
             print(error if Path(video).name in str(error) else f"{video}: {error}", file=sys.stderr, flush=True)
 
+    warnings.print()
     _print_length_hints(predictor, timelines)
     if not writers:
         files.write_events(sys.stdout, timelines, Path())

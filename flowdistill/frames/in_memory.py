@@ -151,6 +151,7 @@ def decode_file(
     probe: Probe | None = None,
     max_frames: int | None = None,
     warn_if_flat: bool = True,
+    segment: tuple[float, float] | None = None,
 ) -> JpegVideo:
     """Decode a video file as the frames stage does.
 
@@ -161,6 +162,7 @@ def decode_file(
         probe: The result of :func:`probe_video`, if it is known.
         max_frames: Stop after this many output frames.
         warn_if_flat: Log a warning if the frames have almost no contrast.
+        segment: The start and end of the part to decode, in seconds.
 
     Raises:
         UserError: If the file is missing or cannot be decoded.
@@ -179,5 +181,7 @@ def decode_file(
     spec = FramesSpec(dataset="", frame_format="", frames=frame_format, on_decode_error="keep")
     with local_video(path) as file:
         entry = probe.to_json() | {"path": str(file), "sampled_digest": "", "max_frames": max_frames}
+        if segment:
+            entry["start"], entry["end"] = segment
         video = extract_video(entry, spec, num_threads)
     return JpegVideo.from_jpegs(video.frames, video.fps, frame_format.fps, probe)

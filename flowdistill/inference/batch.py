@@ -13,7 +13,7 @@ import math
 import signal
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeAlias
 
 import numpy as np
 import pyarrow as pa
@@ -25,14 +25,20 @@ from pipeline_lib.artifacts.atomic import write_bytes
 from pipeline_lib.artifacts.journal import Journal
 from pipeline_lib.artifacts.locks import artifact_lock
 from pipeline_lib.artifacts.progress import Progress
+from pipeline_lib.datasets.clip_lists import Segment
 from pipeline_lib.orchestration.estimate import Limits
 from pipeline_lib.orchestration.load_config import library_project
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.storage import StorageError, as_path
 from pipeline_lib.video.content import printable
 
+Clip: TypeAlias = str | Segment
+"""A whole video, or a part of one."""
+
 COLUMN_TYPES = {
     "video": pa.string(),
+    "start": pa.float64(),
+    "end": pa.float64(),
     "second": pa.float64(),
     "time": pa.string(),
     "region": pa.string(),
@@ -42,6 +48,7 @@ COLUMN_TYPES = {
     "unfamiliar": pa.bool_(),
     "file": pa.string(),
     "problem": pa.string(),
+    "warning": pa.string(),
     "features": pa.list_(pa.float32()),
 }
 _ROW_GROUP_BYTES = 32 << 20
@@ -64,6 +71,8 @@ class BatchRecord(BaseModel):
 
     Attributes:
         video: The name of the video, as the user gave it.
+        start: The start of a segment, in seconds.
+        end: Its end.
         second: The end of a stream's window.
         time: The wall-clock time that corresponds to ``second``, in ISO 8601 format with the UTC offset.
         region: As in ``Prediction``.
@@ -74,11 +83,14 @@ class BatchRecord(BaseModel):
         features: A float32 vector.
         file: The file that holds the features over time.
         problem: Why there is no result.
+        warning: As in ``Prediction``.
     """
 
     model_config = ConfigDict(ser_json_bytes="base64", val_json_bytes="base64")
 
     video: str
+    start: float | None = None
+    end: float | None = None
     second: float | None = None
     time: str | None = None
     region: str | None = None
@@ -89,6 +101,12 @@ class BatchRecord(BaseModel):
     features: bytes | None = None
     file: str | None = None
     problem: str | None = None
+    warning: str | None = None
+
+    @property
+    def name(self) -> str:
+        """The video and its segment, for messages."""
+        return self.video if self.start is None else f"{self.video} ({self.start:g} to {self.end:g} s)"
 
     def to_json(self) -> str:
         """Format the result as a JSON object on one line."""
@@ -146,21 +164,34 @@ WRITERS: dict[str, Callable[[Path, Iterable[BatchRecord], Sequence[str], int], N
 """The writer for each file suffix. Its arguments are the path, the results, the column names and the feature size."""
 
 
+def video_of(clip: Clip) -> str:
+    """Return the file that holds a clip."""
+    return clip.video if isinstance(clip, Segment) else clip
+
+
+def _from_json(value: Any) -> Clip:
+    return value if isinstance(value, str) else Segment(*value)
+
+
 class Worker(NamedTuple):
     """A loaded model. ``run`` processes one video, and ``digest`` is a hash of the model and its settings."""
 
-    run: Callable[[str], BatchRecord]
+    run: Callable[[Clip], BatchRecord]
     digest: str
 
-    def try_video(self, video: str) -> BatchRecord:
+    def try_video(self, video: Clip) -> BatchRecord:
         """Process a video. If it cannot be read, return a result whose ``problem`` gives the reason."""
-        name = printable(video)
+        name = printable(video_of(video))
         try:
-            return self.run(video)
+            result = self.run(video)
         except StorageError:
             raise
         except (UserError, OSError) as error:
-            return BatchRecord(video=name, problem=printable(str(error)).removeprefix(f"{name}: ").rstrip("."))
+            result = BatchRecord(video=name, problem=printable(str(error)).removeprefix(f"{name}: ").rstrip("."))
+
+        if isinstance(video, Segment):
+            result.start, result.end = video.start, video.end
+        return result
 
 
 class StoredResult(NamedTuple):
@@ -178,10 +209,10 @@ class StoredResult(NamedTuple):
             return BatchRecord.model_validate_json(file.read(self.size))
 
 
-def _identity(video: str) -> list[int] | None:
+def _identity(video: Clip) -> list[int] | None:
     """Return a file's size and modification time, which identify its version on every node of a cluster."""
     try:
-        status = as_path(video).stat()
+        status = as_path(video_of(video)).stat()
     except OSError:
         return None
     return [status.st_size, status.st_mtime_ns]
@@ -200,17 +231,17 @@ class Batch:
         """Return the names of the shards of all runs so far, the oldest first."""
         return sorted(path.name.partition(".")[0] for path in self.folder.glob("*.videos.json"))
 
-    def stored(self) -> dict[str, StoredResult]:
+    def stored(self) -> dict[Clip, StoredResult]:
         """Find the latest result of each video, after waiting for any jobs that have outlived an earlier run."""
         stored = {}
         for shard in self.shards():
             with artifact_lock(self.folder / shard), Journal(self.folder / shard, self.folder.name) as journal:
                 for entry in journal.entries:
-                    video = json.loads(entry.item["video"])
+                    video = _from_json(json.loads(entry.item["video"]))
                     stored[video] = StoredResult(journal.blob, entry.offset, entry.num_bytes, entry.item["identity"])
         return stored
 
-    def add_shards(self, videos: Iterable[str]) -> list[str]:
+    def add_shards(self, videos: Iterable[Clip]) -> list[str]:
         """Assign the videos without an up-to-date result to new shards, and return the shard names."""
         stored = self.stored()
         pending = []
@@ -225,10 +256,9 @@ class Batch:
             write_bytes(self._list(shards[-1]), json.dumps(pending[start : start + size]).encode())
         return shards
 
-    def videos(self, shard: str) -> list[str]:
+    def videos(self, shard: str) -> list[Clip]:
         """Return the videos of a shard."""
-        videos: list[str] = json.loads(self._list(shard).read_bytes())
-        return videos
+        return list(map(_from_json, json.loads(self._list(shard).read_bytes())))
 
     def run(self, shards: Sequence[str], worker: Worker) -> None:
         """Process shards in the current process, resuming each shard where an earlier attempt stopped."""

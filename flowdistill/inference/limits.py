@@ -3,6 +3,7 @@
 This file needs only the standard library, because an export ships it.
 """
 
+import sys
 from collections import Counter
 from collections.abc import Iterable
 from typing import NamedTuple
@@ -78,6 +79,11 @@ class WarningSummary:
             reason = text.partition(": ")[0]
             self._counts[reason] += 1
             self._examples.setdefault(reason, f"{video}: {text}")
+
+    def print(self) -> None:
+        """Print the summary to standard error, if any video was flagged."""
+        if self.num_flagged:
+            print(self, file=sys.stderr, flush=True)
 
     def __str__(self) -> str:
         videos = "1 video" if self.num_flagged == 1 else f"{self.num_flagged:,} videos"

@@ -139,6 +139,7 @@ class Predictor:
         fps: float | None = None,
         num_clips: NumClips | None = None,
         num_crops: Literal[1, 3] | None = None,
+        segment: tuple[float, float] | None = None,
         warn: bool = True,
     ) -> Prediction:
         """Classify a video exactly as in the model's evaluation, and flag it if it is unlike the training clips.
@@ -149,6 +150,7 @@ class Predictor:
             num_clips: Number of uniformly spaced clips, or ``all_frames`` for one clip of the whole video. Defaults to
                 that of the evaluation, or 10 for a pretrained model. A model from ``fit`` takes no clips or crops.
             num_crops: 1 for the center crop, or 3 crops along the longer side. Defaults to that of the evaluation.
+            segment: The start and end in seconds, to classify only that part of a file.
             warn: Whether to log a message if the result has a ``warning`` or is ``unfamiliar``.
 
         Raises:
@@ -164,13 +166,16 @@ class Predictor:
         """
         self.check_classifier(num_clips, num_crops)
         check_fps(fps, is_file(video))
+        if segment and not (is_file(video) and 0 <= segment[0] < segment[1] < math.inf):
+            raise UserError(f"segment needs a video file, and times with 0 <= start < end; got {segment}.")
+
         adapters = [member.adapter for member in self.members]
-        stored = list(filter(None, (adapter.stored_prediction(video) for adapter in adapters)))
+        stored = [] if segment else list(filter(None, (adapter.stored_prediction(video) for adapter in adapters)))
         if len(stored) == len(adapters):
             predictions = [prediction for prediction, _ in stored]
             _, properties = stored[0]
         else:
-            decoded = self._read(adapters, video, fps)
+            decoded = self._read(adapters, video, fps, segment)
             properties = self._properties(video, fps, decoded[0])
             predictions = []
             for adapter, frames in zip(adapters, decoded, strict=True):
@@ -597,7 +602,9 @@ class Predictor:
     def _default_fps(self) -> float:
         return max(member.adapter.default_fps for member in self.members)
 
-    def _read(self, adapters: Sequence[Adapter], video: Video, fps: float | None) -> list[JpegVideo]:
+    def _read(
+        self, adapters: Sequence[Adapter], video: Video, fps: float | None, segment: tuple[float, float] | None = None
+    ) -> list[JpegVideo]:
         """Convert a video to the frame format of each model. Models with the same format share the frames."""
         check_fps(fps, is_file(video))
         if not is_file(video):
@@ -607,7 +614,7 @@ class Predictor:
 
         with as_file(video) as path:
             probe = probe_video(path)
-            decode = cache(partial(decode_file, path, num_threads=self.num_threads, probe=probe))
+            decode = cache(partial(decode_file, path, num_threads=self.num_threads, probe=probe, segment=segment))
             return [decode(adapter.frame_format, warn_if_flat=adapter.needs_contrast) for adapter in adapters]
 
 

@@ -225,8 +225,7 @@ def main() -> int:
         for rank, (label, probability) in enumerate(prediction.labels, 1):
             table.writerow(row | {"rank": rank, "label": label, "probability": round(probability, 6)})
 
-    if summary.num_flagged:
-        print(summary, file=sys.stderr)
+    summary.print()
     return status
 
 

@@ -100,6 +100,11 @@ class DistillFolder:
         """The command that brings the folder up to date."""
         return shell_command(["flowdistill", "distill", str(self.path)])
 
+    def annotation_files(self) -> list[Path]:
+        """List the files that hold the labels, so that no command overwrites them."""
+        files = self.values["datasets"][DATASET].get("annotations")
+        return [self.path / str(file) for file in files.values()] if isinstance(files, dict) else []
+
     def experiment(self) -> str:
         """Return the experiment of the named model, which is the default student unless ``part`` names another."""
         models = self.settings.models(DATASET)

@@ -50,13 +50,18 @@ def refuse_events(videos: Sequence[ListedVideo]) -> None:
         )
 
 
-def refuse_ignored_times(path: Path, notes: LabelNotes) -> None:
-    """Raise ``UserError`` if a table of whole videos has unused columns that look like a start and an end."""
-    times = [
+def ignored_time_columns(notes: LabelNotes) -> list[str]:
+    """List the unused columns of a table that are named like a start, an end or a duration."""
+    return [
         column
         for column, role in notes.columns.items()
         if not role and (_TIME_COLUMN.search(column) or time_role(column) in ("start", "end", "duration"))
     ]
+
+
+def refuse_ignored_times(path: Path, notes: LabelNotes) -> None:
+    """Raise ``UserError`` if a table of whole videos has unused columns that look like a start and an end."""
+    times = ignored_time_columns(notes)
     if len(times) > 1:
         raise UserError(
             f"{path}: the columns {', '.join(times)} would be ignored. If they are the times of events, name them "

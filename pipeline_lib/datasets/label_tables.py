@@ -129,6 +129,7 @@ class LabelTable:
         notes: LabelNotes,
         roles: Sequence[str] = ROLES,
         classes: ClassMap = ALL_CLASSES,
+        needs_labels: bool = True,
     ) -> None:
         self.path = path
         self.empty_columns: set[str] = set()
@@ -153,7 +154,7 @@ class LabelTable:
             binary = [name for name in binary if classes.keeps_others or name in chosen]
 
         self.class_columns = [] if self._label_columns else binary
-        if not self._label_columns and not self.class_columns:
+        if needs_labels and not self._label_columns and not self.class_columns:
             raise self.missing("label")
         for column in self._label_columns + self.class_columns:
             notes.columns[column.lower()] = "label"

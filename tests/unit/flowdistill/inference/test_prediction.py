@@ -285,7 +285,7 @@ def test_one_bad_file_does_not_stop_the_rest_of_a_folder(
     names = [str(videos / name) for name in ("a.mkv", "bad.mp4", "more/b.mkv")]
     assert [line["video"] for line in lines] == [names[0], names[0], names[1], names[2], names[2]]
     assert [line["rank"] for line in lines] == ["1", "2", "", "1", "2"]
-    assert list(lines[0]) == ["video", "rank", "label", "probability", "unfamiliar", "problem"]
+    assert list(lines[0]) == ["video", "rank", "label", "probability", "unfamiliar", "problem", "warning"]
     assert not lines[2]["label"] and lines[2]["problem"].startswith("not a video")
     alone = Predictor(ClipAdapter(load_trained(layout.weights("baseline", "1", "0"))))
     name, probability = alone.predict(names[0]).topk(1)[0]
@@ -328,8 +328,8 @@ def test_invalid_arguments_are_refused(videos: Path, tmp_path: Path, capsys: pyt
         ([], "--experiment"),
         (["--experiment", "a", "--output", "x.txt"], ".parquet"),
         (["--experiment", "a", "--every", "0"], "--every 0"),
-        (["--experiment", "a", "--every", "2"], "--every does not apply"),
-        (["--experiment", "a", "--window", "8"], "--window does not apply"),
+        (["--experiment", "a", "--every", "2", "--top", "1"], "--top does not apply"),
+        (["--experiment", "a", "--window", "8", "--json"], "--json does not apply"),
         (["--experiment", "a", "--boxes", "persons", "--crops", "3"], "--crops does not apply"),
         (["--experiment", "a", "--profile", "slurm"], "--profile needs --output"),
         (["--experiment", "a", "--average", "logits"], "--average does not apply"),
