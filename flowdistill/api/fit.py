@@ -37,7 +37,7 @@ from pipeline_lib.artifacts.atomic import write_bytes
 from pipeline_lib.artifacts.checksums import CorruptFileError, file_digest
 from pipeline_lib.artifacts.layout import MANIFEST
 from pipeline_lib.artifacts.tables import read_table
-from pipeline_lib.manifest.summarize import findings_text, read_findings
+from pipeline_lib.manifest.summarize import findings_text, read_findings, with_details_command
 from pipeline_lib.utils import cpu
 from pipeline_lib.utils.errors import TooFewLabels, UserError
 from pipeline_lib.utils.paths import absolute_path
@@ -252,7 +252,7 @@ def _show_checks(
     if not scan.recordings and spec.layout.codings().exists():
         scan = with_edits(scan, spec.manifest)
     labels = describe_labels(scan, as_path(options.labels))
-    findings = read_findings(spec.manifest)
+    findings = [with_details_command(finding, spec.run) for finding in read_findings(spec.manifest)]
     problems = [finding for finding in findings if finding.level == "warning"]
     text = f"{labels}\n\n{findings_text(findings)}\n"
 

@@ -76,7 +76,7 @@ def packet_timing(container: Any, track: Any) -> FrameRate:
     ticks = []
     with suppress(av.FFmpegError):
         for packet in container.demux(track):
-            if packet.size and getattr(packet, clock) is not None:
+            if packet.size and not packet.is_discard and getattr(packet, clock) is not None:
                 ticks.append(getattr(packet, clock))
     if clock == "pts":
         ticks.sort()

@@ -11,7 +11,7 @@ import numpy as np
 from pipeline_lib.config.data import DatasetConfig
 from pipeline_lib.datasets.annotation_files import composed
 from pipeline_lib.datasets.schema import ACCEPTED, TEST, UNLABELED, Finding, ListedVideo, subset_columns
-from pipeline_lib.manifest.summarize import SPLIT, rows_by_reason, with_setting
+from pipeline_lib.manifest.summarize import SPLIT, UNUSABLE, rows_by_reason, with_setting
 from pipeline_lib.utils.errors import counted, first_few
 from pipeline_lib.video.probe import Probe
 from pipeline_lib.video.signatures import MIRROR_VIEWS, decode_signatures
@@ -390,9 +390,8 @@ def manifest_findings(
             f"{len(rows)} × {with_setting(code)}, such as {columns['id'][rows[0]]}" for code, rows in unusable.items()
         )
         message = "Some videos are missing or unusable."
-        advice = "For details, run `flowdistill data check` on OUTPUT/manifests/DATASET, or on the folder of a fit."
         num_videos = sum(map(len, unusable.values()))
-        findings.append(Finding("unusable", "warning", message, num_videos, "They are left out.", advice, examples))
+        findings.append(Finding(UNUSABLE, "warning", message, num_videos, "They are left out.", examples=examples))
 
     if skipped:
         message = f"Ignoring {counted(sum(skipped.values()), 'other file')} in the video folders."

@@ -4,6 +4,7 @@ import shutil
 import textwrap
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Sequence
+from dataclasses import replace
 from html import escape
 from pathlib import Path
 from typing import Any
@@ -14,6 +15,7 @@ from pipeline_lib.artifacts.tables import read_table
 from pipeline_lib.config.data import DatasetConfig
 from pipeline_lib.datasets.schema import ACCEPTED, MISSING, REJECTED, Finding, subset_columns
 from pipeline_lib.utils.errors import UserError
+from pipeline_lib.utils.suggestions import suggest
 from pipeline_lib.utils.text import text_table
 
 UNMATCHED = "unmatched"
@@ -113,6 +115,7 @@ UNGROUPED = "ungrouped"
 """The check that reports the videos which ``group_pattern`` does not match."""
 SPLIT_CHECKS = (SPLIT, UNGROUPED, "left_out", "classes_without_train", "classes_without_validation")
 """The checks on which the verdict on a split rests. ``split`` itself repeats the doubts about groups and scenes."""
+UNUSABLE = "unusable"
 _MAX_WIDTH = 120
 
 
@@ -124,6 +127,13 @@ def read_findings(folder: Path) -> list[Finding]:
         fields = {key: value for key, value in entry.items() if key in Finding.__annotations__}
         findings.append(Finding(**fields))
     return sort_findings(findings)
+
+
+def with_details_command(finding: Finding, folder: Path) -> Finding:
+    """Add the command that lists the unusable videos of a manifest. It is not stored, because the folder may move."""
+    if finding.check != UNUSABLE:
+        return finding
+    return replace(finding, advice=f"For details, run `{suggest('data', 'check', folder, with_config=False)}`.")
 
 
 def sort_findings(findings: Iterable[Finding]) -> list[Finding]:

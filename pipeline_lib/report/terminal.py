@@ -8,7 +8,7 @@ from pipeline_lib.artifacts.tables import read_table
 from pipeline_lib.config.distillations import DEFAULT_MODEL
 from pipeline_lib.config.job_specs import ReportSpec
 from pipeline_lib.config.registry import plugin_modules, plugin_sources
-from pipeline_lib.manifest.summarize import findings_text
+from pipeline_lib.manifest.summarize import findings_text, with_details_command
 from pipeline_lib.report.collect import Report, collect
 from pipeline_lib.report.distillation import SCREEN_WIDTH, DistillationSummary
 from pipeline_lib.report.paper_tables.build import paper_text, paper_views
@@ -28,7 +28,10 @@ def results_summary(spec: ReportSpec, layout: Layout, warning: str = "") -> str:
         warning: Why the results are stale, if they are.
     """
     report = collect(spec, layout.root)
-    checks = [findings_text(dataset.findings, f"Data checks of {name}") for name, dataset in report.datasets.items()]
+    checks = []
+    for name, dataset in report.datasets.items():
+        findings = [with_details_command(finding, layout.manifest_folder(name)) for finding in dataset.findings]
+        checks.append(findings_text(findings, f"Data checks of {name}"))
     tables = [*map(paper_text, paper_views(report)), results_text(report), differences_text(report.comparisons)]
     if warning:
         tables.insert(0, "The following results may be STALE: see the warning at the end.")

@@ -6,6 +6,12 @@ from collections.abc import Callable
 from pathlib import Path
 
 
+def read_head(path: Path) -> bytes:
+    """Read the leading bytes of a file, which identify its container."""
+    with open(path, "rb") as file:
+        return file.read(1 << 16)
+
+
 def is_mp4(head: bytes) -> bool:
     """Return whether the leading bytes are those of an MP4 or QuickTime file."""
     return head[4:8] in (b"ftyp", b"moov", b"mdat", b"free", b"wide", b"skip")

@@ -29,7 +29,7 @@ from pipeline_lib.video.ffmpeg import (
     ffmpeg_executable,
     segment_margin,
 )
-from pipeline_lib.video.timing import measure_timing, stored_fps
+from pipeline_lib.video.timing import measure_timing, stored_fps, without_cut_tail
 
 logger = logging.getLogger(__name__)
 
@@ -412,7 +412,10 @@ def with_packet_timing(path: Path, options: DecodingOptions) -> DecodingOptions:
     start = options.start or 0.0
     segment = {} if options.end is None else {"ss": f"{start:.6f}", "t": f"{options.end - start:.6f}"}
     times = _timestamps(_input(path, options, **segment), options, codec="copy", copyinkf=None)
-    timing = measure_timing(np.diff(np.sort(times)), ROUNDING_SECONDS, (options.source_fps, options.fps))
+    intervals = np.diff(np.sort(times))
+    if options.end is None:
+        intervals = without_cut_tail(intervals)
+    timing = measure_timing(intervals, ROUNDING_SECONDS, (options.source_fps, options.fps))
     if timing.problem:
         raise DecodingError(timing.problem)
     # A packet is not always a frame, so frames are selected by number only if the probe found the same rate.

@@ -6,10 +6,10 @@ errors that the ffmpeg command ignores.
 
 import errno
 import io
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any, NamedTuple, Self, cast
+from typing import Any, Self
 
 import av
 import av.logging
@@ -20,7 +20,6 @@ from av.video.reformatter import VideoReformatter
 
 from pipeline_lib.utils.errors import NO_ANSWER
 from pipeline_lib.video.content import (
-    HEAD_BYTES,
     JPEG_START,
     frames_digest,
     hash_file,
@@ -28,18 +27,15 @@ from pipeline_lib.video.content import (
     read_frame_folder,
     read_through,
 )
-from pipeline_lib.video.corruption import asf_size, avi_repeats, ends_early, is_avi, is_mp4, mp4_boxes
+from pipeline_lib.video.corruption import is_mp4, mp4_boxes, read_head
 from pipeline_lib.video.ffmpeg import FORMATS, PROTOCOLS, SQUARE_TOLERANCE, START_OFFSET_KEY
+from pipeline_lib.video.scan import StreamScan, VideoError, first_line, has_16_bits
 from pipeline_lib.video.signatures import SignatureBuilder
 from pipeline_lib.video.timing import (
     THUMBNAIL_SIDE,
-    FrameRate,
     count_unused_bits,
     distinct_frames,
     frame_change,
-    main_stream,
-    measure_timing,
-    video_streams,
 )
 
 # Demuxers for text, subtitles and still images. They are allowed because they open no other files and give a better
@@ -48,23 +44,13 @@ _NO_VIDEO_FORMATS = frozenset({"tty", "srt", "webvtt", "ass", "lrc", "subviewer"
     name for name in av.formats_available if name.endswith("_pipe") and name != "svg_pipe"
 }
 READING_OPTIONS = {"protocol_whitelist": PROTOCOLS, "format_whitelist": ",".join([FORMATS, *sorted(_NO_VIDEO_FORMATS)])}
-# Containers whose header stores the duration of the complete file.
-_STATES_DURATION = frozenset({"matroska", "flv", "asf", "mxf", "gxf", "nut", "rm", "wtv"})
 _EXHAUSTED = (errno.ENOMEM, errno.EMFILE, errno.ENFILE, errno.ENOLCK)
 _MACHINE_ERRORS = {*NO_ANSWER, *_EXHAUSTED, errno.EACCES, errno.EPERM, errno.EAGAIN, errno.EBUSY, errno.EINTR}
-
-MIN_START_OFFSET = 0.5
-"""Smallest start offset reported, in seconds. After a stream-copy cut, audio starts at once but video starts at the
-next keyframe."""
 
 # ITU-T H.273 codes: the transfer functions PQ and HLG, and the primaries BT.709, BT.2020 and Display P3.
 _HDR_TRANSFERS = (16, 18)
 _HDR_PRIMARIES = (1, 9, 12)
 _BT2020 = 9
-# Without decoding, the frame rate comes from this many packets.
-_TIMED_PACKETS = 128
-# ffmpeg closes larger jumps in the clock of MPEG-TS and MPEG-PS (its option dts_delta_threshold).
-_JUMP_SECONDS = 10.0
 # With fewer of the 255 levels, JPEG compression leaves too little texture for optical flow.
 FLAT_LEVELS = 32
 
@@ -137,7 +123,7 @@ class Probe:
 
 
 class _FrameStats:
-    """Statistics of a video's decoded frames. Without ``describe_content``, only their bit depth is measured."""
+    """Statistics of a video's decoded frames. Without ``describe_content``, nothing is measured."""
 
     def __init__(self, describe_content: bool = True) -> None:
         self._describe_content = describe_content
@@ -147,16 +133,9 @@ class _FrameStats:
         self._changes: list[float] = []
         self._darkest = 255.0
         self._brightest = 0.0
-        self._unused_bits = 16
-        self.has_16_bits = False
 
     def add(self, frame: av.VideoFrame) -> None:
         """Add the next frame."""
-        components = frame.format.components
-        if components and components[0].bits == 16:
-            self.has_16_bits = True
-            self._unused_bits = min(self._unused_bits, count_unused_bits(frame))
-
         if not self._describe_content:
             return
 
@@ -175,13 +154,11 @@ class _FrameStats:
         self._previous = gray
         self._signature.add(np.rot90(gray, round(frame.rotation / 90)))
 
-    def summary(self) -> dict[str, Any]:
-        """Return the fields of ``Probe`` that need all frames."""
-        unused = self._unused_bits if self.has_16_bits else 0
-        changes = [change * 2**unused for change in self._changes]
+    def summary(self, unused_bits: int) -> dict[str, Any]:
+        """Return the fields of ``Probe`` that describe the content, given the high bits that are always zero."""
+        changes = [change * 2**unused_bits for change in self._changes]
         return {
-            "unused_bits": unused,
-            "contrast": round(float(self._brightest - self._darkest) * 2**unused, 1) if changes else None,
+            "contrast": round(float(self._brightest - self._darkest) * 2**unused_bits, 1) if changes else None,
             "num_repeats": len(changes) + 1 - len(distinct_frames(changes)),
             "signature": self._signature.encode(),
         }
@@ -199,10 +176,10 @@ def _why_unopened(path: Path, head: bytes, error: Exception) -> str:
         if truncated:
             return "truncated: the file ends inside a box"
     if is_mp4(head) or head[:4] in (b"\x1aE\xdf\xa3", b"RIFF", b"FLV\x01", b"\x00\x00\x01\xba", b"OggS"):
-        return f"undecodable: {_first_line(error)}"
+        return f"undecodable: {first_line(error)}"
     if b"\0" not in head and not any(byte > 126 for byte in head[:512]):
         return "not a video: the file is text"
-    return f"not a video: {_first_line(error)}"
+    return f"not a video: {first_line(error)}"
 
 
 def unreadable(error: OSError) -> str:
@@ -227,12 +204,6 @@ def is_transient(error: BaseException, path: Path) -> bool:
     return code in _MACHINE_ERRORS
 
 
-def _first_line(error: Exception) -> str:
-    """Return the first line of the error message, without the machine-specific path."""
-    text = getattr(error, "strerror", None) or str(error)
-    return (text.splitlines() or [type(error).__name__])[0]
-
-
 def _read_image(image: Path) -> av.VideoFrame:
     """Decode an image. JPEGs use simplejpeg, as libavcodec ignores truncation."""
     data = image.read_bytes()
@@ -253,11 +224,12 @@ def _probe_frames(path: Path, decode: bool, stats: _FrameStats) -> Probe:
             return Probe(problem=f"damaged packet: {image.name} is empty")
 
     size: tuple[int, int] | None = None
+    unused_by_frame = []
     for image in folder.frames:
         try:
             frame = _read_image(image)
         except (av.FFmpegError, StopIteration, IndexError, ValueError) as error:
-            problem = f"undecodable: {image.name}: {_first_line(error)}"
+            problem = f"undecodable: {image.name}: {first_line(error)}"
             return Probe(problem=problem, transient=is_transient(error, image))
 
         size = size or (frame.height, frame.width)
@@ -265,12 +237,15 @@ def _probe_frames(path: Path, decode: bool, stats: _FrameStats) -> Probe:
             sizes = f"{image.name} is {frame.width}×{frame.height}, {folder.frames[0].name} is {size[1]}×{size[0]}"
             return Probe(problem=f"unequal sizes: {sizes}")
         stats.add(frame)
-        if not decode and not stats.has_16_bits:
+        if has_16_bits(frame):
+            unused_by_frame.append(count_unused_bits(frame))
+        if not decode and not unused_by_frame:
             break
 
     assert size is not None
-    summary = stats.summary() if decode or stats.has_16_bits else {}
-    return Probe(len(folder.frames), None, *size, usable=True, **summary)
+    unused_bits = min(unused_by_frame, default=0)
+    summary = stats.summary(unused_bits) if decode or unused_by_frame else {}
+    return Probe(len(folder.frames), None, *size, usable=True, unused_bits=unused_bits, **summary)
 
 
 def probe_file(path: Path, decode: bool, describe_content: bool = True) -> Probe:
@@ -294,8 +269,7 @@ def probe_file(path: Path, decode: bool, describe_content: bool = True) -> Probe
 
 
 def _probe_video(path: Path, decode: bool, stats: _FrameStats) -> Probe:
-    with open(path, "rb") as file:
-        head = file.read(HEAD_BYTES)
+    head = read_head(path)
     try:
         # The file: prefix stops names like "a:b.mp4" or "-x.mp4" from being parsed as a protocol or an option.
         container = av.open(f"file:{path}", options=READING_OPTIONS, metadata_errors="replace")
@@ -304,209 +278,32 @@ def _probe_video(path: Path, decode: bool, stats: _FrameStats) -> Probe:
     with container:
         if _NO_VIDEO_FORMATS & set(container.format.name.split(",")):
             return Probe(problem=_why_unopened(path, head, ValueError(container.format.name)))
-        return _probe_container(container, path, head, decode, stats)
+        return _probe_container(container, path, decode, stats)
 
 
-class _Header(NamedTuple):
-    """What a stream declares about itself. ``num_frames`` is 0 if it is unknown."""
-
-    fps: float | None
-    num_frames: int
-
-
-@dataclass
-class _StreamScan:
-    """What has been read from a video stream.
-
-    Attributes:
-        clock: The timestamp that times the frames, ``pts`` or ``dts``.
-        decodes_all: Whether every frame is decoded, instead of only the first.
-        sizes: The ``(height, width)`` of all decoded frames.
-        frame_ticks, packet_ticks: Timestamps in the stream's time base. Packets are timed only without ``decodes_all``.
-        end_seconds: When the last packet of any stream ends.
-        end_byte: Where the last decoded packet ends in the file.
-        problem, transient: As in ``Probe``, for the first error.
-    """
-
-    clock: str
-    decodes_all: bool
-    stats: _FrameStats
-    first_frame: av.VideoFrame | None = None
-    num_frames: int = 0
-    num_packets: int = 0
-    sizes: set[tuple[int, int]] = field(default_factory=set)
-    frame_ticks: list[int | None] = field(default_factory=list)
-    packet_ticks: list[int | None] = field(default_factory=list)
-    last_dts: int | None = None
-    end_seconds: float = 0.0
-    end_byte: int = 0
-    problem: str = ""
-    transient: bool = False
-
-    @property
-    def needs_frames(self) -> bool:
-        """Whether the next packet has to be decoded."""
-        return self.decodes_all or not self.num_frames
-
-    def add_damage(self, detail: str) -> None:
-        """Record a damaged packet, unless an earlier one is recorded."""
-        self.problem = self.problem or f"damaged packet: {detail}"
-
-    def add_error(self, error: av.FFmpegError, path: Path) -> None:
-        """Record an error of the demuxer or the decoder."""
-        self.transient |= is_transient(error, path)
-        if self.needs_frames:
-            self.add_damage(f"{_first_line(error)} after {self.num_frames} frames")
-
-    def decode(self, packet: av.Packet, path: Path) -> None:
-        """Decode a packet and record its frames, or its error."""
-        if packet.size and packet.pos is not None:
-            self.end_byte = packet.pos + packet.size
-        if packet.is_corrupt:
-            self.add_damage(f"a packet is incomplete after {self.num_frames} frames")
-        try:
-            frames = packet.decode()
-        except av.FFmpegError as error:
-            self.add_error(error, path)
-            return
-
-        for frame in frames:
-            if frame.is_corrupt:
-                self.add_damage(f"frame {self.num_frames} is damaged")
-            self.first_frame = self.first_frame or frame
-            self.sizes.add((frame.height, frame.width))
-            self.frame_ticks.append(getattr(frame, self.clock))
-            self.stats.add(frame)
-            self.decodes_all |= self.stats.has_16_bits
-            self.num_frames += 1
-
-
-def _probe_container(container: InputContainer, path: Path, head: bytes, decode: bool, stats: _FrameStats) -> Probe:
-    """Probe the main video stream of an open file, whose first bytes are ``head``."""
-    streams = video_streams(container)
-    if not streams:
-        stream_types = ", ".join(sorted({stream.type for stream in container.streams})) or "nothing"
-        return Probe(problem=f"no video stream: the file holds {stream_types}")
-    stream = main_stream(container)
-    stream_index = streams.index(stream)
-    if stream.codec_context is None:
-        return Probe(problem="undecodable: no decoder for its codec")
-
-    # Decoding updates the stream's properties, so the header is read first.
-    header = _read_header(container, stream, head)
-    scan = _read_packets(container, stream, path, head, decode, stats)
-    frame = scan.first_frame
-    if frame is None:
-        detail = scan.problem.partition(": ")[2] or "no frame could be decoded"
-        return Probe(problem=f"undecodable: {detail}", transient=scan.transient)
-
-    intervals, timing = _stream_timing(container, stream, scan, header)
-    fps = timing.fps or header.fps
-    if not scan.decodes_all and frame.interlaced_frame and header.fps and round((fps or 0) / header.fps, 1) == 2:
-        # Each field is a packet.
-        fps = header.fps
-    is_header_wrong = header.fps and fps and not timing.min_fps and abs(header.fps / fps - 1) > 0.05
-    start_offset = _start_offset(container, frame, head)
-
-    probe = replace(
-        _image_format(stream, frame),
-        usable=True,
-        stream=stream_index,
-        problem=scan.problem,
-        transient=scan.transient,
-        fps=fps,
-        stated_fps=header.fps if is_header_wrong else None,
-        start_offset=start_offset,
-        seconds=container.duration / av.time_base - start_offset if container.duration else None,
-    )
-    if not scan.decodes_all:
-        return probe
-
-    num_untimed = scan.num_frames - len(intervals)
-    return replace(
-        probe,
-        num_frames=scan.num_frames,
-        # Truncation also corrupts the last packet, so report it first as the root cause.
-        problem=_truncation(container, stream, path, head, scan, header) or scan.problem or timing.problem,
-        seconds=round(float(intervals.sum()) + num_untimed / fps, 6) if fps else probe.seconds,
-        sampled_digest=hash_file(path, whole=False),
-        # ffmpeg counts frames anew after a change of size, so only the timestamps can select them.
-        min_fps=timing.min_fps or (fps if len(scan.sizes) > 1 else None),
-        **scan.stats.summary(),
-    )
-
-
-def _read_header(container: InputContainer, stream: av.VideoStream, head: bytes) -> _Header:
-    """Return the frame rate and the frame count that a stream declares."""
-    fps = stream.average_rate or stream.guessed_rate
-    if fps and stream.guessed_rate and fps * (stream.time_base or 0) == 1:
-        # For DV, libavformat reports the clock frequency (60,000 Hz) as the average frame rate.
-        fps = min(fps, stream.guessed_rate)
-    if container.format.name in ("h264", "hevc"):
-        # libavformat reports 25 fps for any raw stream, whatever its own header says.
-        fps = stream.codec_context.framerate or fps
-
-    num_frames = stream.frames
-    if num_frames and fps and stream.duration and stream.time_base and not is_avi(head):
-        # An edit list may drop frames on purpose, in which case the duration implies fewer frames.
-        num_frames = min(num_frames, int(stream.duration * stream.time_base * fps + 0.5))
-    return _Header(float(fps) if fps else None, num_frames)
-
-
-def _has_clock_jumps(container: InputContainer) -> bool:
-    return bool(container.format.flags & cast("int", av.format.Flags.ts_discont.value))
-
-
-def _read_packets(
-    container: InputContainer, stream: av.VideoStream, path: Path, head: bytes, decode: bool, stats: _FrameStats
-) -> _StreamScan:
-    """Decode all of a stream or, without ``decode``, decode its first frame and time its first packets."""
-    stream.codec_context.thread_count = 1
-    # AVI stores no presentation times, and MPEG only some.
-    clock = "dts" if is_avi(head) or _has_clock_jumps(container) else "pts"
-    scan = _StreamScan(clock, decodes_all=decode, stats=stats)
-
+def _probe_container(container: InputContainer, path: Path, decode: bool, stats: _FrameStats) -> Probe:
+    """Probe the main video stream of an open file."""
     try:
-        for packet in container.demux():
-            if packet.pts is not None and packet.time_base:
-                packet_end = (packet.pts + (packet.duration or 0)) * packet.time_base
-                scan.end_seconds = max(scan.end_seconds, float(packet_end))
-            if packet.stream.index != stream.index:
-                continue
+        scan = StreamScan(container, path, decode)
+    except VideoError as error:
+        return Probe(problem=str(error))
+    for frame in scan.frames():
+        stats.add(frame)
 
-            scan.num_packets += packet.size > 0
-            if packet.size and not scan.decodes_all:
-                scan.packet_ticks.append(getattr(packet, clock))
-                scan.last_dts = packet.dts
-                if scan.num_frames and scan.num_packets >= _TIMED_PACKETS:
-                    break
-            if scan.needs_frames:
-                scan.decode(packet, path)
-    except av.FFmpegError as error:
-        scan.add_error(error, path)
-    return scan
+    probe = probe_of_scan(scan, path)
+    if probe.num_frames is None:
+        return probe
+    return replace(probe, sampled_digest=hash_file(path, whole=False), **stats.summary(probe.unused_bits))
 
 
-def _stream_timing(
-    container: InputContainer, stream: av.VideoStream, scan: _StreamScan, header: _Header
-) -> tuple[np.ndarray, FrameRate]:
-    """Return the seconds between consecutive frames, and the frame rate that they imply."""
-    tick = float(stream.time_base or 0)
-    if scan.decodes_all:
-        intervals = tick * _frame_intervals(scan.frame_ticks)
-    else:
-        intervals = tick * _packet_intervals(scan.packet_ticks, scan.last_dts)
-    if _has_clock_jumps(container):
-        intervals = intervals[np.abs(intervals) <= _JUMP_SECONDS]
-    return intervals, measure_timing(intervals, tick, (header.fps, float(stream.guessed_rate or 0)))
-
-
-def _start_offset(container: InputContainer, first_frame: av.VideoFrame, head: bytes) -> float:
-    """Return the seconds from the start of the file to its first frame, or 0 below ``MIN_START_OFFSET``."""
-    if is_avi(head) or first_frame.time is None:
-        return 0.0
-    offset = first_frame.time - (container.start_time or 0) / av.time_base
-    return round(offset, 3) if offset >= MIN_START_OFFSET else 0.0
+def probe_of_scan(scan: StreamScan, path: Path) -> Probe:
+    """Describe a file that has been scanned and is still open, without its digests and its content."""
+    transient = any(is_transient(error, path) for error in scan.errors.values())
+    try:
+        result = scan.result()
+    except VideoError as error:
+        return Probe(problem=str(error), transient=transient)
+    return replace(_image_format(scan.stream, scan.first_frame), usable=True, transient=transient, **vars(result))
 
 
 def _image_format(stream: av.VideoStream, frame: av.VideoFrame) -> Probe:
@@ -525,52 +322,3 @@ def _image_format(stream: av.VideoStream, frame: av.VideoFrame) -> Probe:
         return probe
     primaries = int(context.color_primaries) if context.color_primaries in _HDR_PRIMARIES else _BT2020
     return replace(probe, hdr_transfer=int(context.color_trc), hdr_primaries=primaries)
-
-
-def _truncation(
-    container: InputContainer, stream: av.VideoStream, path: Path, head: bytes, scan: _StreamScan, header: _Header
-) -> str:
-    """Return the rejection reason if a fully decoded file ends early, otherwise ""."""
-    # An AVI header counts chunks, including the empty ones for repeated frames.
-    num_stored = scan.num_packets + avi_repeats(path, stream.index) if is_avi(head) else scan.num_frames
-    reason = _missing_data(path, head, scan.num_frames, num_stored, header.num_frames)
-    if not reason and not header.num_frames:
-        reason = _missing_time(container, scan.end_seconds, header.fps)
-    if not reason and ends_early(path, container.format.name, scan.end_byte):
-        reason = f"truncated: the file's end is missing, after {scan.num_frames} frames"
-    return reason
-
-
-def _frame_intervals(ticks: Sequence[int | None]) -> np.ndarray:
-    """Return the differences of consecutive frames' timestamps, where both have one."""
-    intervals = np.diff(np.array(ticks, float))
-    return intervals[~np.isnan(intervals)]
-
-
-def _packet_intervals(ticks: Sequence[int | None], last_dts: int | None) -> np.ndarray:
-    """Return the differences of the first packets' timestamps. After ``last_dts``, B-frames may still be missing."""
-    if None in ticks or last_dts is None:
-        return np.zeros(0)
-    times = np.sort(np.array(ticks, float))
-    return np.diff(times[times <= last_dts])
-
-
-def _missing_data(path: Path, head: bytes, num_frames: int, stored: int, declared: int) -> str:
-    """Return the rejection reason if the file has fewer bytes or frames than it declares, otherwise ""."""
-    if is_mp4(head) and mp4_boxes(path)[1]:
-        return f"truncated: {num_frames} of {declared} frames decode" if declared else "truncated: the file ends early"
-    # One missing frame is attributed to rounding or a corrupt packet.
-    if declared and stored < declared - max(1, declared // 50):
-        return f"truncated: {num_frames} of {declared} frames decode"
-    size = path.stat().st_size
-    return f"truncated: {size} of {asf_size(head)} bytes" if size < asf_size(head) * 49 // 50 else ""
-
-
-def _missing_time(container: InputContainer, last_end: float, fps: float | None) -> str:
-    """Return the rejection reason if the last packet of any stream ends before the declared duration, otherwise ""."""
-    seconds = (container.duration or 0) / av.time_base
-    # The tolerance is loose if libavformat estimates the duration from the file size or bit rate.
-    tolerance = max(1.0, seconds / 10)
-    if _STATES_DURATION & set(container.format.name.split(",")):
-        tolerance = max(2 / fps if fps else 0.1, 0.1, seconds / 50)
-    return f"truncated: ends at {last_end:.1f} s of {seconds:.1f} s" if last_end < seconds - tolerance else ""

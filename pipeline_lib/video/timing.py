@@ -16,6 +16,9 @@ _GAP_SECONDS = 600.0
 _GAP_FRAMES = 1000
 # An interval is a pause if it is this many times the upper quartile.
 _PAUSE = 4
+# A cut can leave gaps before this many of the last frames, one per level of a B-frame pyramid.
+_TAIL_FRAMES = 3
+_MAX_B_FRAMES = 16
 # A re-encoded repeat differs by coding noise: less than this fraction of the changes around it, which must be visible.
 _REPEAT_FRACTION = 0.25
 _VISIBLE_LEVELS = 6.0
@@ -77,6 +80,22 @@ class FrameRate:
     is_exact: bool = False
 
 
+def without_cut_tail(intervals: np.ndarray) -> np.ndarray:
+    """Drop the last of the intervals (N,) between frames if they alone have gaps.
+
+    A cut without re-encoding ends in decoding order, so it loses the B-frames between the last frames that it shows.
+
+    Examples:
+        >>> without_cut_tail(np.array([1, 1, 1, 1, 1, 2, 2])).tolist()
+        [1, 1, 1, 1]
+    """
+    body = intervals[:-_TAIL_FRAMES]
+    if len(body) < _TAIL_FRAMES or np.ptp(body) >= body.mean() / 2:
+        return intervals
+    num_lost = round(intervals[-_TAIL_FRAMES:].sum() / body.mean()) - _TAIL_FRAMES
+    return body if 0 < num_lost <= _MAX_B_FRAMES else intervals
+
+
 def measure_timing(intervals: np.ndarray, tick: float, stated: Iterable[float | None]) -> FrameRate:
     """Measure the frame rate.
 
@@ -87,6 +106,11 @@ def measure_timing(intervals: np.ndarray, tick: float, stated: Iterable[float | 
     """
     if not (intervals > 0).any():
         return FrameRate()
+
+    # In a short clip, the gaps that a cut leaves would pass for a lower or a variable frame rate.
+    body = without_cut_tail(intervals)
+    if intervals.mean() > (1 + RATE_TOLERANCE) * body.mean():
+        intervals = body
 
     typical = np.quantile(intervals[intervals > 0], 0.75, method="lower")
     # A step back is either half of a swap, which cancels, or the start of a joined recording.

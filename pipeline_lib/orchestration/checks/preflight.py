@@ -25,7 +25,7 @@ from pipeline_lib.config.stage_modules import training_modules
 from pipeline_lib.datasets.schema import Finding
 from pipeline_lib.download.summary import describe_failures
 from pipeline_lib.manifest.findings import NO_CLASS, UNEVEN_SPLIT
-from pipeline_lib.manifest.summarize import one_line, read_findings
+from pipeline_lib.manifest.summarize import one_line, read_findings, with_details_command
 from pipeline_lib.models.pretrained.sources import SOURCES
 from pipeline_lib.orchestration.checks.config_references import check_experiments
 from pipeline_lib.orchestration.checks.pretrained import check_starts, fetch_named_weights, unfetchable_weights
@@ -135,7 +135,7 @@ class Preflight:
             for finding in read_findings(folder):
                 # The parent of a subset is among the requested datasets too.
                 if finding.given(options).level == "warning" and not finding.is_inherited:
-                    self._warn(one_line(f"{folder.name}: {finding.message}"))
+                    self._warn(one_line(f"{folder.name}: {with_details_command(finding, folder).message}"))
 
         for shards, reason in self.reruns.unshared_reasons().items():
             self._warn(f"{shards} will be computed instead of linked from {self.config.shared_store}: {reason}.")
