@@ -22,7 +22,7 @@ from flowdistill.fitting.arguments import PendingSources, check_output
 from flowdistill.fitting.evaluation import FitEvaluation, read_results
 from flowdistill.fitting.features.extract import extract_features
 from flowdistill.fitting.history import activate, current_model, stale_export_warning
-from flowdistill.fitting.report import HELD_OUT, next_commands, results_text
+from flowdistill.fitting.report import next_commands, results_text
 from flowdistill.fitting.result import DataWarning, FitResult
 from flowdistill.fitting.run_state import RunState, locked
 from flowdistill.fitting.status import write_fit_status
@@ -30,6 +30,7 @@ from flowdistill.fitting.train import train, training_key, with_encoders
 from flowdistill.labels.scan import Kind, read_dataset, with_edits
 from flowdistill.labels.source import LabelSource
 from flowdistill.labels.summary import describe_labels, label_warnings
+from flowdistill.runs.held_out import HELD_OUT
 from flowdistill.runs.layout import FUSION, FUSION_REPORT, RunLayout
 from flowdistill.runs.options import FitOptions
 from flowdistill.runs.spec import FitSpec, run_layout

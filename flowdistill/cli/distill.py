@@ -3,7 +3,8 @@
 import logging
 import math
 import tempfile
-from dataclasses import replace
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Literal
 
@@ -83,6 +84,7 @@ def distill(
 
     Afterwards, pass the output folder to `predict`, `export`, `results` or `status`.
     The options, including --set KEY=VALUE and --configfile FILE, are saved in OUTPUT/distill.yaml, which you can edit.
+    A dry run saves nothing.
     Finished work is reused, so the same command also resumes an interrupted run.
 
     You can add the options of `flowdistill run`, such as --dry-run, --cores N and --profile slurm.
@@ -94,6 +96,7 @@ def distill(
     from pipeline_lib.datasets.schema import TEST
     from pipeline_lib.manifest.build import read_configured_listing
     from pipeline_lib.orchestration.load_config import nested
+    from pipeline_lib.orchestration.runtime.flags import read_flags
 
     if context.args and not context.args[0].startswith("-"):
         raise UserError(f"Unexpected argument `{context.args[0]}`. Separate several values with commas, as in 1,10.")
@@ -101,6 +104,7 @@ def distill(
         raise UserError(f"--lr {lr:g}: expected a positive number, such as 0.001.")
     changes, one_run_settings, forwarded = _split_options(context.args)
     check_snakemake_options(forwarded, "distill", [name for option in context.command.params for name in option.opts])
+    flags = read_flags(["snakemake", *forwarded])
 
     is_earlier_output = (source / FILE_NAME).is_file()
     if is_earlier_output and output is not None and output.resolve() != source.resolve():
@@ -139,11 +143,16 @@ def distill(
     if has_test_subset and ("distillations", DATASET, "subset") not in plan.sources.origins:
         text = updated_config(folder, new_source, videos, [*changes, {"distillations": {DATASET: {"subset": TEST}}}])
 
-    if folder.config_file.exists():
-        without_options = updated_config(folder, None, None)
-    else:
-        without_options = updated_config(folder, source, videos)
-    return _run(DistillFolder(folder.path), text, without_options, one_run_settings, forwarded)
+    if plan.configuration.datasets[DATASET].validation_fraction == 0 and not has_test_subset:
+        raise UserError(
+            f"datasets.{DATASET}.validation_fraction cannot be 0, because `distill` deploys exactly the student that "
+            "it has evaluated on held-out videos. Set a positive fraction, such as 0.2. To train on all of your "
+            "videos, use `flowdistill fit`, which cross-validates first."
+        )
+
+    if flags.is_dry_run:
+        return _preview(text, one_run_settings, forwarded)
+    return _run(folder, text, one_run_settings, forwarded)
 
 
 def _split_options(words: list[str]) -> tuple[list[dict[str, Any]], list[str], list[str]]:
@@ -151,7 +160,7 @@ def _split_options(words: list[str]) -> tuple[list[dict[str, Any]], list[str], l
     from flowdistill.runs.distill_folder import DATASET
     from pipeline_lib.config.data import DatasetConfig
     from pipeline_lib.config.distillations import DistillConfig
-    from pipeline_lib.config.merge import read_yaml
+    from pipeline_lib.config.relative_paths import read_config
     from pipeline_lib.config.root import Config
     from pipeline_lib.config.training import Recipe, Schedule
     from pipeline_lib.orchestration.load_config import parse_setting, split_setting
@@ -164,7 +173,7 @@ def _split_options(words: list[str]) -> tuple[list[dict[str, Any]], list[str], l
         f"datasets.{DATASET}": DatasetConfig.model_fields,
     }
 
-    changes = list(map(read_yaml, configfiles))
+    changes = list(map(read_config, configfiles))
     one_run_settings = []
     for setting in settings:
         (key, *_), _ = split_setting(setting)
@@ -179,21 +188,28 @@ def _split_options(words: list[str]) -> tuple[list[dict[str, Any]], list[str], l
     return changes, one_run_settings, forwarded
 
 
+@contextmanager
+def _draft(text: str) -> Iterator[Path]:
+    """Yield a temporary file with a configuration that is not to be saved yet."""
+    with tempfile.TemporaryDirectory() as scratch:
+        path = Path(scratch, "draft.yaml")
+        path.write_text(text, encoding="utf-8")
+        yield path
+
+
 def _validated_plan(folder: "DistillFolder", text: str, on_cluster: bool) -> "Plan":
     """Plan a configuration that has not been saved yet."""
-    from flowdistill.runs.distill_folder import TARGET, DistillFolder
+    from flowdistill.runs.distill_folder import TARGET
     from flowdistill.runs.trust import trust_own_plugin
     from pipeline_lib.orchestration.load_config import library_project
     from pipeline_lib.orchestration.plan import load_plan
 
-    with tempfile.TemporaryDirectory() as scratch:
-        draft = DistillFolder(Path(scratch))
-        draft.config_file.write_text(text, encoding="utf-8")
+    with _draft(text) as draft:
         try:
-            plan = load_plan(library_project(), [draft.config_file], requested=[TARGET], on_gpu_cluster=on_cluster)
+            plan = load_plan(library_project(), [draft], requested=[TARGET], on_gpu_cluster=on_cluster)
             plan.datasets_behind(TARGET)
         except UserError as error:
-            raise UserError(str(error).replace(str(draft.config_file), str(folder.config_file))) from None
+            raise UserError(str(error).replace(str(draft), str(folder.config_file))) from None
 
     # Training runs the configuration's code, so the commands that use its models may run that code too.
     for source in plan.configuration.plugins:
@@ -225,49 +241,39 @@ def _check_checkpoint(plan: "Plan") -> None:
             ) from None
 
 
-def _run(folder: "DistillFolder", text: str, without_options: str, settings: list[str], forwarded: list[str]) -> int:
-    """Save the configuration and run it. If the workflow refuses it before any training, take the options back.
+def _preview(text: str, settings: list[str], forwarded: list[str]) -> int:
+    """Make a dry run of a configuration, without writing to its folder."""
+    from flowdistill.runs.distill_folder import TARGET
 
-    A dry run keeps them only if nothing has been trained yet, so that it never makes a model stale.
-    """
-    from flowdistill.runs.distill_folder import DATASET
+    with _draft(text) as draft:
+        return workflow.run_beside_config([draft], TARGET, settings, forwarded)
+
+
+def _run(folder: "DistillFolder", text: str, settings: list[str], forwarded: list[str]) -> int:
+    """Save a configuration and run it. If the run fails, list the settings that this call has changed."""
+    from flowdistill.runs.distill_folder import TARGET, DistillFolder
     from flowdistill.workflow.distill_config import write_config
-    from pipeline_lib.orchestration.runtime.flags import read_flags
+    from pipeline_lib.config.relative_paths import former_folder, read_config
+    from pipeline_lib.orchestration.reruns import differences
+    from pipeline_lib.orchestration.runtime.flags import combine_list_options
 
-    def trainings() -> set[tuple[Path, int]]:
-        # A trial has an output root of its own.
-        statuses = folder.path.glob("output*/.jobs/experiments/*/*/*/status.json")
-        return {(path, path.stat().st_mtime_ns) for path in statuses}
+    file = folder.config_file
+    earlier_values = read_config(file) if file.exists() else None
+    if former_folder(file) != folder.path.resolve() and folder.layout.report(TARGET).exists():
+        # The commands in the report name the folder's former place.
+        forwarded = combine_list_options([*forwarded, "--forcerun", "write_report"])
+    write_config(file, text)
+    logger.info(f"The configuration is in {file}.")
+    changes = list(differences(earlier_values, read_config(file))) if earlier_values else []
 
-    def manifest() -> bytes | None:
-        summary = folder.layout.summary(DATASET)
-        return summary.read_bytes() if summary.is_file() else None
-
-    earlier_trainings = trainings()
-    earlier_manifest = manifest()
-    write_config(folder.config_file, text)
-    logger.info(f"The configuration is in {folder.config_file}.")
-    has_failed = False
-    is_preview = False
-    try:
-        is_preview = read_flags(["snakemake", *forwarded]).is_dry_run and bool(folder.layout.trained())
-        status = workflow.run_folder(folder, [], settings, forwarded)
-        has_failed = status == 1
-        return status
-    except UserError:
-        has_failed = True
-        raise
-    finally:
-        is_refused = has_failed and trainings() <= earlier_trainings
-        if (is_refused or is_preview) and text != without_options:
-            write_config(folder.config_file, without_options)
-            if not earlier_trainings and not is_preview:
-                folder.layout.presets().unlink(missing_ok=True)
-            logger.info("No training has started, so the options of this command were not saved.")
-
-        # Most refusals come after the manifest has been rebuilt, which would leave the trained models stale.
-        if is_refused and earlier_trainings and manifest() != earlier_manifest and text != without_options:
-            workflow.run_folder(replace(folder, part="manifest"), [], settings, forwarded)
+    # The first object has cached the earlier contents of the file.
+    status = workflow.run_folder(DistillFolder(folder.path), [], settings, forwarded)
+    if status == 1 and changes:
+        logger.info(
+            f"This command has saved these changes: {'; '.join(changes)}. To go back, pass the earlier values or edit "
+            f"{file}. The models that were trained with them are then reused."
+        )
+    return status
 
 
 def _numbers(option: str, text: str | None, kind: type[int | float]) -> list[Any] | None:

@@ -115,34 +115,57 @@ def folder_options(words: list[str]) -> tuple[list[Path], list[str], list[str]]:
     return parsed.configfile, [*map("=".join, values.items()), *settings], combine_list_options(forwarded)
 
 
-def run_folder(folder: "DistillFolder", configfiles: list[Path], settings: list[str], options: list[str]) -> int:
-    """Run the workflow inside a folder of ``distill``, print its summary, and return the exit status."""
+def run_beside_config(configfiles: list[Path], target: str, settings: list[str], options: list[str]) -> int:
+    """Run the workflow in the folder of its first configuration file, and return the exit status."""
     from flowdistill.workflow.terminal import run_workflow, with_absolute_profile
     from pipeline_lib.orchestration.load_config import library_project
+    from pipeline_lib.orchestration.runtime.flags import combine_list_options
+
+    options = with_absolute_profile(library_project(), options)
+    options += ["--configfile", *(str(path.absolute()) for path in configfiles)]
+    if settings:
+        options += ["--config", f"set={' '.join(settings)}"]
+    # Snakemake keeps its own state in the working folder.
+    with chdir(configfiles[0].parent):
+        return run_workflow(library_project(), [target], combine_list_options(options))
+
+
+def run_folder(folder: "DistillFolder", configfiles: list[Path], settings: list[str], options: list[str]) -> int:
+    """Run the workflow inside a folder of ``distill``, print its summary, and return the exit status."""
     from pipeline_lib.orchestration.runtime.flags import read_flags
 
     folder.remember(configfiles, settings)
     plan = folder.plan(configfiles, settings)
     target = folder.target()
-
-    options = with_absolute_profile(library_project(), options)
     flags = read_flags(["snakemake", *options])
-    files = [str(path.absolute()) for path in (folder.config_file, *configfiles)]
-    options += ["--configfile", *files, "--config", f"output={folder.layout.root}"]
-    if settings:
-        options.append(f"set={' '.join(settings)}")
-    # Snakemake keeps its own state in the working folder.
-    with chdir(folder.path):
-        status = run_workflow(library_project(), [target], options)
+
+    options = [*options, "--config", f"output={folder.layout.root}"]
+    status = run_beside_config([folder.config_file, *configfiles], target, settings, options)
 
     if status == 0 and target in plan.report_names and flags.runs_jobs and not flags.is_partial:
-        from pipeline_lib.report.terminal import final_summary
-
         # The workflow may have chosen another preset for a cluster.
         plan = folder.plan(configfiles, settings)
-        videos = folder.list_held_out_videos(plan) if not folder.part and plan.layout == folder.layout else None
-        print(f"\n{final_summary(plan.report(target), plan.layout, videos)}")
+        print(f"\n{_publish_results(folder, plan)}")
     return status
+
+
+def _publish_results(folder: "DistillFolder", plan: "Plan") -> str:
+    """Write the tables of a finished folder of ``distill``, and return the summary for the terminal."""
+    from flowdistill.runs.distill_folder import DATASET
+    from flowdistill.runs.held_out import HELD_OUT
+    from flowdistill.workflow.distill_tables import SPLIT_TABLE, write_tables
+    from pipeline_lib.report.terminal import final_summary
+
+    report = plan.report(folder.target())
+    is_trial = plan.layout != folder.layout
+    if folder.part or is_trial:
+        return final_summary(report, plan.layout)
+
+    write_tables(folder, plan)
+    commands = []
+    if not plan.configuration.datasets[DATASET].format_entry.folders_of_frames:
+        commands.append(suggest("fit", folder.path / SPLIT_TABLE, "-o", folder.path / "fit", with_config=False))
+    return final_summary(report, plan.layout, folder.path / HELD_OUT, commands)
 
 
 def status(

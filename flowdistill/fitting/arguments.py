@@ -17,11 +17,11 @@ from flowdistill.encoders.backbones import pin_backbone
 from flowdistill.fitting.extension import Decisions, Extension
 from flowdistill.fitting.history import MODELS
 from flowdistill.fitting.known_videos import find_labels, known_videos
-from flowdistill.fitting.report import HELD_OUT
 from flowdistill.fitting.run_state import RunState, are_videos_missing, infer_dataset, make_spec
 from flowdistill.labels.source import CONFLICT_CHECK
 from flowdistill.runs import trust
 from flowdistill.runs.dataset import FitDataset
+from flowdistill.runs.held_out import HELD_OUT
 from flowdistill.runs.layout import FUSION, FUSION_REPORT, HEADER, RunLayout
 from flowdistill.runs.options import FitOptions, KnownVideo, LastFit, read_options, write_options
 from flowdistill.runs.spec import BACKBONE_ALIASES, FitSpec, run_layout

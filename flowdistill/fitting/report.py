@@ -13,11 +13,12 @@ import pandas as pd
 from markupsafe import Markup
 
 from flowdistill.fitting.evaluation import FitEvaluation, read_results
+from flowdistill.runs.held_out import HELD_OUT, write_predictions
 from flowdistill.runs.layout import FUSION_PREDICTIONS, FUSION_REPORT
 from flowdistill.runs.options import path_resolver
 from flowdistill.temporal.agreement_scores import VERDICTS, Agreement, list_measures
 from flowdistill.temporal.events import list_spans
-from pipeline_lib.artifacts.atomic import atomic_path, write_bytes
+from pipeline_lib.artifacts.atomic import write_bytes
 from pipeline_lib.artifacts.tables import read_table
 from pipeline_lib.manifest.summarize import findings_html, read_findings
 from pipeline_lib.metrics.intervals import Interval
@@ -32,7 +33,6 @@ if TYPE_CHECKING:
 
 DATA_FILES = ("report.html.j2", "../../pipeline_lib/report/base.html.j2", "../../pipeline_lib/report/page.css")
 
-HELD_OUT = "held_out.csv"
 METRICS = {
     "top1": "top-1",
     "map": "mAP",
@@ -383,10 +383,4 @@ def write_held_out(path: Path, predictions: pd.DataFrame, results: FitEvaluation
         predictions: The rows of ``predictions_table``.
         results: The evaluation, which selects the subset.
     """
-    predictions = _reported(predictions, results)
-    times = ["start", "end"] if predictions["start"].notna().any() else []
-    columns = [f"probability_{name}" for name in results.classes]
-    probabilities = pd.DataFrame(np.stack(predictions["probabilities"].tolist()).round(5), columns=columns)
-    held_out = predictions[["video", *times, "group", "label", "prediction"]].join(probabilities)
-    with atomic_path(path) as temporary:
-        held_out.to_csv(temporary, index=False)
+    write_predictions(path, _reported(predictions, results), results.classes)

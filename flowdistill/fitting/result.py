@@ -9,7 +9,7 @@ import pandas as pd
 
 from flowdistill.fitting.evaluation import read_results
 from flowdistill.fitting.history import MODELS, current_model
-from flowdistill.fitting.report import HELD_OUT
+from flowdistill.runs.held_out import HELD_OUT
 from flowdistill.runs.options import path_resolver, run_plugins
 from pipeline_lib.utils.errors import UserError
 

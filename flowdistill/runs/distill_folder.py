@@ -12,12 +12,12 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from flowdistill.runs.trust import check_plugins
-from pipeline_lib.artifacts.atomic import write_bytes
 from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.config.data import MissingDataError
 from pipeline_lib.config.distillations import DEFAULT_MODEL, ENSEMBLES, PREFIX, DistillConfig
 from pipeline_lib.config.errors import parsed
 from pipeline_lib.config.merge import read_yaml
+from pipeline_lib.config.relative_paths import read_config
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.platforms import shell_command
 from pipeline_lib.utils.suggestions import remember_config, remember_folder
@@ -88,7 +88,9 @@ class DistillFolder:
     def plugins(self) -> list[str]:
         """The plug-ins that the configuration names. They may not have been approved."""
         plugins = self.values.get("plugins")
-        return list(map(str, plugins)) if isinstance(plugins, list) else []
+        if not plugins or not isinstance(plugins, list):
+            return []
+        return list(map(str, read_config(self.config_file)["plugins"]))
 
     def approved_plugins(self) -> list[str]:
         """Return the plug-ins. Raise ``UserError`` unless the user has run or approved them on this machine."""
@@ -167,26 +169,6 @@ class DistillFolder:
         self.warn_if_stale()
         replicate = self.plan().replicate(*self.replicate())
         return replicate.scores(replicate.entry.protocols[0])
-
-    def list_held_out_videos(self, plan: "Plan") -> Path | None:
-        """Write the paths of the videos on which the default student was evaluated, and return that file.
-
-        Returns:
-            None if the clips are parts of longer videos, which ``predict`` would classify as a whole.
-        """
-        from pipeline_lib.artifacts.tables import read_table
-        from pipeline_lib.tasks.files import PredictionsFile
-
-        student = plan.replicate(self.experiment())
-        ids = PredictionsFile(student.scores(student.entry.protocols[0])).ids
-        videos = read_table(plan.layout.manifest(DATASET)).to_pandas().set_index("id").loc[list(ids)]
-
-        path = self.path / "held_out.txt"
-        if videos["start"].notna().any():
-            path.unlink(missing_ok=True)
-            return None
-        write_bytes(path, "".join(f"{video}\n" for video in videos["path"]).encode())
-        return path
 
     def warn_if_stale(self, split: int | None = None, seed: int | None = None) -> None:
         """Log a warning if the named model does not match the folder's configuration, its videos or the code."""

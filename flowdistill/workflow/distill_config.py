@@ -5,19 +5,22 @@ from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Any
 
+from pipeline_lib.utils.paths import absolute_path, stored_path
 from ruamel.yaml import YAML
 from ruamel.yaml.comments import CommentedMap, CommentedSeq
 
 from flowdistill.runs.distill_folder import DATASET, TARGET, DistillFolder
 from pipeline_lib.artifacts.atomic import write_bytes
-from pipeline_lib.config.experiments import is_checkpoint_file
+from pipeline_lib.config.relative_paths import RELATIVE_PATHS, absolute_paths, convert_paths, remember_location
 from pipeline_lib.utils.errors import UserError
+from pipeline_lib.utils.storage import is_remote
 
 _TEMPLATE = f"""\
 # The settings of `flowdistill distill` (docs/distill.md). After an edit, run `flowdistill distill FOLDER`, or pass this
 # file to Snakemake with --configfile and the target {TARGET}. Only the affected jobs run again.
 
-# The command keeps this path up to date. To store the results elsewhere, move the whole folder.
+# Paths start at this folder. To store the results elsewhere, move the whole folder.
+{RELATIVE_PATHS}: true
 output: null
 
 datasets:
@@ -38,13 +41,12 @@ distillations:
 """
 _REPLACES = {"epochs": ("steps",), "steps": ("epochs", "min_steps"), "name": ("options",)}
 """The keys that a new value of a key makes invalid: a recipe has one length, and each model has its own options."""
-_PATH_KEYS = {"plugins", "shared_store", "videos", "replacements", "annotations", "filter", "weights", "backbone"}
 
 
 def updated_config(
     folder: DistillFolder, source: Path | None, video_folder: Path | None, changes: Iterable[Mapping[str, Any]] = ()
 ) -> str:
-    """Return the text of the configuration in a folder, with the values from the command line.
+    """Return the text of the configuration in a folder, with absolute paths and the values from the command line.
 
     Args:
         folder: The folder of the configuration and the results. Without a configuration, the template is used.
@@ -55,38 +57,59 @@ def updated_config(
     Raises:
         UserError: If the arguments do not fit together, or if the existing file is not such a configuration.
     """
-    yaml = YAML()
-    yaml.width = 10_000
-    is_configured = folder.config_file.exists() and folder.values
-    document = yaml.load(folder.config_file.read_text(encoding="utf-8") if is_configured else _TEMPLATE)
+    if folder.config_file.exists() and folder.values:
+        document = YAML().load(folder.config_file.read_text(encoding="utf-8"))
+        paths = absolute_paths(folder.config_file)
+        convert_paths(document, lambda path: paths.get(path, path), folder.path)
+    else:
+        document = YAML().load(_TEMPLATE)
 
     dataset = document["datasets"][DATASET]
     if source is not None:
         _check_source(source, folder.path)
-        _set_source(dataset, source.resolve())
+        _set_source(dataset, Path(_canonical(source)))
     if video_folder is not None:
         if dataset.get("format") == "folder":
             raise UserError(
                 "--videos applies only to a table. Name the class folders directly: distill VIDEOS -o OUTPUT"
             )
-        dataset["videos"] = _inline([str(video_folder.resolve())])
+        dataset["videos"] = _inline([str(video_folder)])
 
     for values in changes:
         if "output" in values:
             raise UserError("`output` cannot be set, because the results are stored in the folder of --output.")
         _merge(document, values)
     document["output"] = str(folder.layout.root)
-    _make_paths_absolute(document)
+    document[RELATIVE_PATHS] = True
+    convert_paths(document, _canonical)
+    return _dump(document)
 
+
+def write_config(path: Path, text: str) -> None:
+    """Save the result of ``updated_config`` with paths that are relative to the file, unless it is unchanged."""
+    document = YAML().load(text)
+    convert_paths(document, lambda value: stored_path(value, path.parent.resolve()))
+    text = _dump(document)
+
+    if not path.is_file() or path.read_text(encoding="utf-8") != text:
+        write_bytes(path, text.encode())
+    remember_location(path)
+
+
+def _dump(document: CommentedMap) -> str:
+    yaml = YAML()
+    yaml.width = 10_000
     text = io.StringIO()
     yaml.dump(document, text)
     return text.getvalue()
 
 
-def write_config(path: Path, text: str) -> None:
-    """Save a configuration, unless it is unchanged."""
-    if not path.is_file() or path.read_text(encoding="utf-8") != text:
-        write_bytes(path, text.encode())
+def _canonical(path: str | Path) -> str:
+    """Make a path absolute, and resolve its folder. A link to a file or to videos is kept, as it may be copied too."""
+    if is_remote(path):
+        return str(path)
+    absolute = Path(absolute_path(path))
+    return str(absolute.parent.resolve() / absolute.name)
 
 
 def _merge(target: dict[str, Any], changes: Mapping[str, Any]) -> None:
@@ -97,16 +120,6 @@ def _merge(target: dict[str, Any], changes: Mapping[str, Any]) -> None:
             for replaced in set(_REPLACES.get(key, ())) - changes.keys() if value is not None else ():
                 target.pop(replaced, None)
             target[key] = _inline(value)
-
-
-def _make_paths_absolute(node: Any, holds_paths: bool = False) -> None:
-    """Resolve the paths of existing files in place, so that the configuration works from any working folder."""
-    for key, value in list(node.items() if isinstance(node, dict) else enumerate(node)):
-        is_path = holds_paths or key in _PATH_KEYS or (key == "init_from" and is_checkpoint_file(str(value)))
-        if isinstance(value, dict | list):
-            _make_paths_absolute(value, is_path)
-        elif is_path and isinstance(value, str) and Path(value).exists():
-            node[key] = str(Path(value).absolute())
 
 
 def _check_source(source: Path, output: Path) -> None:
@@ -121,7 +134,7 @@ def _set_source(dataset: CommentedMap, source: Path) -> None:
     annotations = dataset.get("annotations") or {}
     is_table = dataset.get("format") == "table"
     listed = (annotations.values() if is_table else dataset.get("videos")) or ()
-    if not any(Path(str(path)).expanduser().resolve() == source for path in listed):
+    if not any(Path(str(path)).expanduser().resolve() == source.resolve() for path in listed):
         table_folders = [str(Path(str(path)).parent) for path in annotations.values()]
         keeps_videos = is_table and source.is_file() and not set(dataset.get("videos") or ()) <= set(table_folders)
         dataset.pop("annotations", None)

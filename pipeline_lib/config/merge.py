@@ -2,7 +2,7 @@
 
 import functools
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -167,9 +167,9 @@ def _needed_entries(files: Mapping[str, list[Path]], names: set[str]) -> dict[Pa
 
 
 def read_sources(
-    base: Path, overlays: Iterable[Path], changes: Mapping[str, Any], requested: Iterable[str] | None
+    base: Path, layers: Sequence[tuple[Mapping[str, Any], str]], requested: Iterable[str] | None
 ) -> Sources:
-    """Read and merge the built-in files, ``base``, ``overlays`` and ``changes``. Later ones take precedence.
+    """Read and merge the built-in files, and the user's values on top of them.
 
     The built-in files are in ``workflow/`` next to ``base``: ``presets/*.yaml`` (sections of the configuration),
     ``recipes/*.yaml`` (one recipe per file, named after it), ``experiments/*.yaml``, ``targets.yaml`` and
@@ -177,18 +177,10 @@ def read_sources(
 
     Args:
         base: The path of config.yaml.
-        overlays: The files of ``--configfile``, in order.
-        changes: The values of ``--config``.
+        layers: The user's values, each with its origin, such as a file. Later ones take precedence.
         requested: Unless None, built-in experiments, targets and tables are loaded only if their name occurs here, in
             the user's sources or in another loaded entry. A table, or an experiment that one lists, loads all of them.
     """
-    if not base.exists():
-        raise UserError(
-            f"{base}: there is no such file. Run this in the pipeline's folder, or name that folder with --project."
-        )
-    layers = [(read_yaml(path), str(path)) for path in (base, *overlays)]
-    layers.append((_with_text_keys(dict(changes)), COMMAND_LINE))
-
     sources = Sources()
     folder = base.parent / WORKFLOW_FOLDER
     for path in _entries(folder / "presets"):
@@ -213,5 +205,5 @@ def read_sources(
 
     sources.workflow = set(sources.origins.values())
     for values, origin in layers:
-        sources.merge(values, origin)
+        sources.merge(_with_text_keys(dict(values)), origin)
     return sources

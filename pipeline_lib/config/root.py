@@ -86,6 +86,8 @@ class Config(Section):
 
     output: PathText = "output"
     """The output root, which contains all artifacts."""
+    relative_paths: bool = False
+    """Whether the relative paths in this file start at its own folder, instead of at the working folder."""
     shared_store: PathText | None = None
     """Somebody else's output folder, whose frames and flow are used if they match yours. It is never written to."""
     hardware: Hardware = Hardware()

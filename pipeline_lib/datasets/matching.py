@@ -141,7 +141,7 @@ def videos_fingerprint(roots: Sequence[str], folders: bool = False, timeout: flo
 
     Up to 2,000 local files count by their content (above 256 MiB in total, by size, head and tail). Larger datasets,
     object storage and folders of frames count by size and modification time; a false alarm there only builds the
-    manifest again.
+    manifest again. Where the folders are does not count.
 
     Raises:
         TimeoutError: If listing the files takes more than ``timeout`` seconds.
@@ -149,28 +149,30 @@ def videos_fingerprint(roots: Sequence[str], folders: bool = False, timeout: flo
     deadline = time.monotonic() + timeout
     identities = []
     sizes = {}
-    for root in roots:
+    for position, root in enumerate(roots):
+        prefix = _prefix(root)
         for path, entry in _walk(root, folders, skip_frames=folders):
+            name = f"{position}/{path.removeprefix(prefix)}"
             if time.monotonic() > deadline:
                 raise TimeoutError(f"Listing {root} takes more than {timeout:g} s.")
             try:
                 status = entry.stat()
             except OSError:
-                identities.append((path, "unreadable"))
+                identities.append((path, name, "unreadable"))
                 continue
-            identities.append((path, f"{status.st_size} {status.st_mtime_ns // 10**9} {status.st_mode}"))
+            identities.append((path, name, f"{status.st_size} {status.st_mtime_ns // 10**9} {status.st_mode}"))
             if len(identities) <= _MAX_FILES_READ and stat.S_ISREG(status.st_mode) and not is_remote(root):
                 sizes[path] = status.st_size
 
     whole = sum(sizes.values()) <= _MAX_BYTES_READ
     hasher = hashlib.sha256()
-    for path, identity in identities:
+    for path, name, identity in identities:
         if len(identities) <= _MAX_FILES_READ and path in sizes:
             try:
                 identity = hash_file(Path(path), whole)
             except OSError:
                 identity = "unreadable"
-        hasher.update(os.fsencode(f"{path} {identity}\n"))
+        hasher.update(os.fsencode(f"{name} {identity}\n"))
     return hasher.hexdigest()
 
 

@@ -187,16 +187,24 @@ def split_videos(
         pool: The ids of those to divide into folds.
         given_groups: The annotated group of each usable video by id. The others take no part in the balance.
         contents: The ``content_key`` of each usable video by id.
-        dataset: The settings of the split. If they change, the record is dropped.
+        dataset: The settings of the split. Each choice of them has its own record, so a change can be undone.
         folder: The manifest's folder.
     """
     num_folds = dataset.num_splits
     settings = [num_folds, dataset.validation_fraction if num_folds == 1 else None, dataset.infers_groups]
     record: dict[str, Any] = {"settings": settings, "videos": {}, "contents": {}}
+    others = []
     if (folder / SPLIT).is_file():
         stored = read_checked_json(folder / SPLIT)
-        if stored["settings"] == settings:
-            record = {key: stored.get(key, {}) for key in record}
+        for entry in (stored, *stored.get("others", ())):
+            earlier = {key: entry.get(key, {}) for key in record}
+            if earlier["settings"] == settings:
+                record = earlier
+            else:
+                others.append(earlier)
+    if others:
+        record["others"] = others
+
     usable = [video for video in videos if video.id in pool and video.id in given_groups]
     previous = _previous_folds(usable, record, given_groups, contents)
     folds = assign_folds(usable, num_folds, dataset.validation_fraction, previous)

@@ -19,6 +19,7 @@ from pipeline_lib.config.distillations import PREFIX
 from pipeline_lib.config.errors import combine_errors, nodes_at, problems_of
 from pipeline_lib.config.experiments import Experiment, inherit, sweep_suffix
 from pipeline_lib.config.merge import COMMAND_LINE, WORKFLOW_FOLDER, Key, Sources, SweepPoint, read_sources
+from pipeline_lib.config.relative_paths import read_config
 from pipeline_lib.config.root import Config
 from pipeline_lib.orchestration.checks.config_references import check_references
 from pipeline_lib.orchestration.distill_targets import add_distill_targets
@@ -258,6 +259,13 @@ def load(
     values, snakemake_settings = of_snakemake(changes)
     settings = [*snakemake_settings, *settings]
 
+    if not base.exists():
+        raise UserError(
+            f"{base}: there is no such file. Run this in the pipeline's folder, or name that folder with --project."
+        )
+    layers = [(read_config(path), str(path)) for path in (base, *overlays)]
+    layers.append((values, COMMAND_LINE))
+
     def resolve(sources: Sources, words: list[str] | None) -> tuple[Config, Sources]:
         sources.merge(_retyped(values, (), sources.values), COMMAND_LINE)
         for setting in settings:
@@ -271,8 +279,8 @@ def load(
     if words is not None:
         # After an error everything is loaded, so that the message can suggest any name.
         with suppress(UserError):
-            return resolve(read_sources(base, overlays, values, words), words)
-    return resolve(read_sources(base, overlays, values, None), words)
+            return resolve(read_sources(base, layers, words), words)
+    return resolve(read_sources(base, layers, None), words)
 
 
 def _load_plugins(sources: Sources) -> None:

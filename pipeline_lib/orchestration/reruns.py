@@ -20,6 +20,7 @@ from pipeline_lib.artifacts.layout import SCORES, SUMMARY, SYNTHETIC, WEIGHTS, L
 from pipeline_lib.artifacts.ledger import Job, State, describe, read_state
 from pipeline_lib.config.base import flatten
 from pipeline_lib.config.experiments import IMPORTED
+from pipeline_lib.config.relative_paths import convert_paths
 from pipeline_lib.orchestration.jobs import THREADS, Jobs, UnknownArtifactError
 from pipeline_lib.orchestration.plan import Plan
 from pipeline_lib.orchestration.runtime.flags import Flags
@@ -86,6 +87,14 @@ def describe_changes(old: Mapping[str, Any], new: Mapping[str, Any]) -> str:
     return first_few(changes, _MAX_CHANGES)
 
 
+def _without_locations(description: dict[str, Any]) -> dict[str, Any]:
+    """Replace each file in the description of a manifest by its digest, and drop the paths of its folders."""
+    description = copy.deepcopy(description)
+    digests = description["inputs"]
+    convert_paths(description["parameters"]["dataset"], lambda path: digests.pop(path, ""))
+    return description
+
+
 def new_invocation_id() -> str:
     """Return a unique name for an invocation that starts now."""
     return f"{datetime.datetime.now():%Y%m%d-%H%M%S}-{secrets.token_hex(2)}"
@@ -97,6 +106,8 @@ class Reruns:
     Args:
         plan: The configuration's jobs.
         flags: Snakemake's options.
+        ignores_moves: Whether a manifest is up to date if its dataset has only been moved or copied. The results are
+            still valid then, but jobs would need the new paths.
 
     Attributes:
         requested: The artifacts that the targets ask for, in order.
@@ -104,8 +115,9 @@ class Reruns:
         scheduled: The token of each artifact that Snakemake has been asked to produce.
     """
 
-    def __init__(self, plan: Plan, flags: Flags | None = None) -> None:
+    def __init__(self, plan: Plan, flags: Flags | None = None, ignores_moves: bool = False) -> None:
         self.plan = plan
+        self.ignores_moves = ignores_moves
         self.layout = plan.layout
         self.jobs = Jobs(plan)
         self.flags = flags or Flags()
@@ -271,6 +283,9 @@ class Reruns:
             new_description = state.description | {"parameters": job.parameters, "code": code}
             return Decision("run", state, reason=describe_changes(state.description, new_description))
         description = describe(job, code, state, lambda name: self.decide(name).parts)
+        may_have_moved = self.ignores_moves and job.stage == "manifest" and state.description
+        if may_have_moved and _without_locations(description) == _without_locations(state.description):
+            description = state.description
         result = state.results.get(digest(description))
         if result is None:
             reason = describe_changes(state.description, description) if state.token else ""

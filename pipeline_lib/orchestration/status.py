@@ -109,7 +109,7 @@ class Status:
 
 def quick_reruns(plan: Plan) -> Reruns:
     """Return the decisions about a plan's jobs, which take a dataset's videos as unchanged if they list slowly."""
-    reruns = Reruns(plan)
+    reruns = Reruns(plan, ignores_moves=True)
     reruns.jobs.scan_timeout = _SCAN_SECONDS
     return reruns
 
@@ -433,7 +433,7 @@ def status_text(status: Status) -> str:
 
 def stale_warning(plan: Plan, target: str) -> str:
     """Return a warning if any of a target's results does not match the configuration, the code or the data, or ""."""
-    reruns = Reruns(plan)
+    reruns = Reruns(plan, ignores_moves=True)
     try:
         names = reruns.pending(map(reruns.jobs.name, plan.report_inputs(target)))
         reasons = {stage_name(name): stale_reason(reruns, name) for name in reruns.in_order(names)}

@@ -1,6 +1,7 @@
 """Format a target's results for the terminal, as a run prints them at its end."""
 
 import re
+from collections.abc import Sequence
 from pathlib import Path
 
 from pipeline_lib.artifacts.layout import Layout
@@ -46,20 +47,23 @@ def results_summary(spec: ReportSpec, layout: Layout, warning: str = "") -> str:
     return "\n\n".join(filter(None, paragraphs))
 
 
-def final_summary(spec: ReportSpec, layout: Layout, videos: Path | None = None) -> str:
+def final_summary(
+    spec: ReportSpec, layout: Layout, videos: Path | None = None, more_commands: Sequence[str] = ()
+) -> str:
     """Format the end of a run: one screen for a distillation, and all results for any other target.
 
     Args:
         spec: The target's experiments and comparisons.
         layout: The output root that holds their results.
         videos: What the suggested ``predict`` command classifies. The default is one of the evaluated videos.
+        more_commands: Further commands to suggest for a distillation.
     """
     summary = DistillationSummary.of(collect(spec, layout.root)) if spec.models else None
     if summary is None:
         return results_summary(spec, layout)
 
     commands = [] if spec.is_trial else model_commands(summary.report, summary.student, videos)
-    commands.append(suggest("results", spec.target))
+    commands += [suggest("results", spec.target), *more_commands]
     page = layout.report(spec.name)
     folder = suggested_folder()
     if folder is not None:

@@ -86,7 +86,7 @@ def suggest(*words: str | Path, with_config: bool = True) -> str:
     """
     config = _remembered()
     if _FOLDER_VARIABLE in os.environ:
-        # The folder's configuration has only absolute paths, so the command can stay in the user's working folder.
+        # The folder's configuration does not depend on the working folder, so the command can stay in the user's.
         config["folder"] = None
         named = json.loads(os.environ[_FOLDER_VARIABLE])
         if named["target"] in words:

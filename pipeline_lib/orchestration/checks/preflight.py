@@ -17,6 +17,8 @@ from pipeline_lib.artifacts.fingerprint import PLUGIN_PREFIX
 from pipeline_lib.artifacts.manifest_summary import ManifestSummary, read_summary
 from pipeline_lib.artifacts.provenance import read_metadata
 from pipeline_lib.artifacts.tables import read_table
+from pipeline_lib.config.data import DatasetConfig
+from pipeline_lib.config.distillations import PREFIX
 from pipeline_lib.config.errors import combine_errors
 from pipeline_lib.config.experiments import IMPORTED, Experiment
 from pipeline_lib.config.motions import METHODS, PrecomputedParameters
@@ -37,7 +39,7 @@ from pipeline_lib.planning.replicate import Replicate
 from pipeline_lib.utils.caches import local_disk_folder, python_environment
 from pipeline_lib.utils.errors import UserError, first_few
 from pipeline_lib.utils.gpu import gpu_status, usable_gpus
-from pipeline_lib.utils.suggestions import suggest
+from pipeline_lib.utils.suggestions import suggest, suggested_folder
 from pipeline_lib.video.content import read_shard_list
 from pipeline_lib.video.flow_folders import check_recorded_flow
 
@@ -313,7 +315,7 @@ class Preflight:
             if replicate.split not in usable:
                 # The message is the same for all experiments and splits, so that it is shown only once.
                 empty = ", ".join(str(split) for split in replicate.trained.splits if split not in usable)
-                alternative = f", use fewer folds, or set the experiments' `splits` to {usable}" if usable else ""
+                alternative = _split_remedy(dataset, dataset_key)
                 yield (
                     f"{replicate.dataset} has no usable video in the {subsets[0]} subset of split {empty}. "
                     f"Add such videos to the annotations and folders of {dataset_key}{alternative}. "
@@ -323,15 +325,17 @@ class Preflight:
                 return
 
         if NO_CLASS in findings and replicate.objective.task == "classification":
+            is_distilled = replicate.experiment.startswith(f"{PREFIX}{replicate.dataset}_")
+            owner = f"distillations.{replicate.dataset}" if is_distilled else f"experiments.{replicate.experiment}"
             yield (
                 f"{replicate.dataset} has videos that show none of the classes (the label `-`), which a softmax cannot "
-                f"predict. Set experiments.{replicate.experiment}.objective.multi_label to true, or give those videos "
+                f"predict. Set {owner}.objective.multi_label to true, or give those videos "
                 "a class of their own."
             )
         elif len(summary.classes) == 1 and replicate.objective.task == "classification" and replicate.recipe.steps != 0:
             yield (
                 f"{replicate.dataset} has only the class `{summary.classes[0]}`, so the cross-entropy would always "
-                "be 0. Add videos of another class."
+                f"be 0. Add videos of another class, or check the keys `filter` and `classes` of {dataset_key}."
             )
 
         if replicate.objective.needs_keyframes:
@@ -502,6 +506,15 @@ class Preflight:
         for warning in findings["warnings"]:
             self._warn(warning)
         return list(findings["errors"])
+
+
+def _split_remedy(dataset: DatasetConfig, key: str) -> str:
+    """Return a clause that names the setting which may have left a subset empty, or "" for an official split."""
+    if not dataset.format_entry.is_custom:
+        return ""
+    if dataset.num_splits > 1:
+        return f", or use fewer folds with {'--folds' if suggested_folder() else f'{key}.num_splits'}"
+    return f", or change {key}.validation_fraction, which is {dataset.validation_fraction:g}"
 
 
 def _clip_pixels(replicate: Replicate) -> int:

@@ -18,6 +18,7 @@ from pipeline_lib.artifacts.evaluations import remember_protocols
 from pipeline_lib.artifacts.job_status import mark_stopped
 from pipeline_lib.artifacts.progress import log_to_stderr
 from pipeline_lib.config.distillations import PREFIX
+from pipeline_lib.config.relative_paths import RELATIVE_PATHS, with_absolute_paths
 from pipeline_lib.orchestration.checks.preflight import Preflight
 from pipeline_lib.orchestration.code_edits import CodeEdits, find_code_edits
 from pipeline_lib.orchestration.distill_summary import describe_cost, describe_distillation, pending_distillations
@@ -71,6 +72,7 @@ class Invocation:
     Args:
         snakefile: The path of bootstrap.smk, which is next to the Snakefile.
         changes: Snakemake's ``config``, which holds the values of ``--configfile`` and ``--config``.
+        configfiles: The files that Snakemake has merged into ``changes``.
         set_shell_prefix: Snakemake's ``shell.prefix``.
 
     Attributes:
@@ -82,7 +84,13 @@ class Invocation:
     """
 
     @exit_on_user_error()
-    def __init__(self, snakefile: str, changes: Mapping[str, Any], set_shell_prefix: Callable[[str], None]) -> None:
+    def __init__(
+        self,
+        snakefile: str,
+        changes: Mapping[str, Any],
+        configfiles: Sequence[str | Path],
+        set_shell_prefix: Callable[[str], None],
+    ) -> None:
         require_posix("The training workflow")
         log_to_stderr()
         self.flags = read_flags(sys.argv)
@@ -105,6 +113,8 @@ class Invocation:
             self.project = Path(snakefile).absolute().parent
             _check_folder_name("project", self.project)
             remember_config_options(self.flags.words)
+            if changes.get(RELATIVE_PATHS) is not None:
+                self._changes = with_absolute_paths(changes, map(Path, configfiles))
             self.plan = self._load_plan(self._requested_names())
             _check_folder_name("output", self.plan.layout.root)
         self.reruns = Reruns(self.plan, self.flags)
@@ -174,13 +184,13 @@ class Invocation:
         self._register()
         self._freeze()
         self._record_choices(edits)
-        remember_presets(self.plan.configuration, self.plan.sources)
 
         minutes = self.plan.configuration.time_limit_minutes
         if minutes is not None:
             interrupt_after(minutes)
         self._announce_cost()
         self._preflight.fetch_weights()
+        remember_presets(self.plan.configuration, self.plan.sources)
 
         if self.flags.is_local and self.plan.configuration.hardware.device != "cpu" and gpu_status().problem:
             # The preflight checks have announced the CPU, so no job should try the GPU again.
