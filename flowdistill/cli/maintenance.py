@@ -58,13 +58,15 @@ def check(
     from pipeline_lib.manifest.summarize import check_table
 
     distilled = DistillFolder.find(folder)
+    options = []
     if distilled is not None:
         folder = distilled.layout.manifest_folder(DATASET)
+        options = [key for key, value in distilled.settings.objective.items() if value]
     elif run_layout(folder):
         from flowdistill.api.runs import open_run
 
         folder = open_run(folder).manifest
-    print(check_table(folder, reason, limit))
+    print(check_table(folder, reason, limit, options))
 
 
 def verify(

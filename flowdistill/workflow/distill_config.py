@@ -5,7 +5,6 @@ from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Any
 
-from pipeline_lib.utils.paths import absolute_path, stored_path
 from ruamel.yaml import YAML
 from ruamel.yaml.comments import CommentedMap, CommentedSeq
 
@@ -13,6 +12,7 @@ from flowdistill.runs.distill_folder import DATASET, TARGET, DistillFolder
 from pipeline_lib.artifacts.atomic import write_bytes
 from pipeline_lib.config.relative_paths import RELATIVE_PATHS, absolute_paths, convert_paths, remember_location
 from pipeline_lib.utils.errors import UserError
+from pipeline_lib.utils.paths import absolute_path, stored_path
 from pipeline_lib.utils.storage import is_remote
 
 _TEMPLATE = f"""\

@@ -188,13 +188,14 @@ def findings_html(findings: Sequence[Finding]) -> str:
     return '<div class="scroll"><table class="wide">\n' + "\n".join(rows) + "\n</table></div>"
 
 
-def check_table(folder: Path, reason: str | None = None, limit: int = 3) -> str:
+def check_table(folder: Path, reason: str | None = None, limit: int = 3, options: Sequence[str] = ()) -> str:
     """Format a manifest's counts by subset and status, its warnings and its rejection reasons as text.
 
     Args:
         folder: ``manifests/{dataset}``, or the manifest.parquet in it.
         reason: If set, list all videos with this rejection reason instead.
         limit: Number of examples per reason.
+        options: The options that are known to be set, which are therefore not recommended.
     """
     folder = folder.parent if folder.name == MANIFEST else folder
     if not (folder / SUMMARY).is_file():
@@ -228,7 +229,8 @@ def check_table(folder: Path, reason: str | None = None, limit: int = 3) -> str:
         parts = [f"{count} {status.replace('_', ' ')}" for status, count in summary.keyframes.items() if count]
         lines += ["", f"keyframes: {', '.join(parts)}; {summary.num_boxes} boxes"]
 
-    lines += ["", findings_text(read_findings(folder), in_full=True)]
+    findings = [finding.given(options) for finding in read_findings(folder)]
+    lines += ["", findings_text(findings, in_full=True)]
     if unusable:
         reasons = [[code, str(count)] for code, count in summary.reasons.items()]
         lines += ["", text_table(["reason", "videos"], reasons), ""]

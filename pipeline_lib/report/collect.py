@@ -297,7 +297,7 @@ def collect(spec: ReportSpec, root: Path) -> Report:
             users = [other for other in spec.experiments if other.dataset == dataset]
             formats = [(other.frame_format, other.motion) for other in users if other.frame_format]
             summary = read_dataset(layout, dataset, formats, experiment.splits[0])
-            if all(getattr(other.objective, "multi_label", False) for other in users if not other.members):
+            if {other.objective.task for other in users if other.objective} - {None} == {"multi_label"}:
                 summary.findings = [finding.given(["multi_label"]) for finding in summary.findings]
             report.datasets[dataset] = summary
     return report

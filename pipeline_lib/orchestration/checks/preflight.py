@@ -155,7 +155,8 @@ class Preflight:
             entry for entry in self.config.experiments.values() if isinstance(entry, Experiment)
         ]
         users = [entry for entry in experiments if dataset in (entry.dataset, datasets[entry.dataset].subset_of)]
-        tasks = {entry.objective.task for entry in users}
+        # Pretraining and the first phase of a distillation have no task, and read no labels.
+        tasks = {entry.objective.task for entry in users} - {None}
         return options | {"multi_label"} if tasks == {"multi_label"} else options
 
     def _warn(self, message: str) -> None:
