@@ -16,7 +16,7 @@ from pipeline_lib.config.data import DatasetConfig
 from pipeline_lib.datasets.schema import ACCEPTED, MISSING, REJECTED, Finding, subset_columns
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.suggestions import suggest
-from pipeline_lib.utils.text import text_table
+from pipeline_lib.utils.text import inline_code, text_table
 
 UNMATCHED = "unmatched"
 """The check that reports missing videos together with files that match no row."""
@@ -182,8 +182,8 @@ def findings_html(findings: Sequence[Finding]) -> str:
         mark = '<b class="bad">Warning:</b> ' if finding.level == "warning" else ""
         examples = finding.examples and f'<br><span class="soft">{escape(finding.examples)}</span>'
         rows.append(
-            f'<tr><td class="left">{mark}{escape(finding.found)}{examples}</td><td>{finding.count or "–"}</td>'
-            f'<td class="left">{escape(finding.done)}</td><td class="left">{escape(finding.advice)}</td></tr>'
+            f'<tr><td class="left">{mark}{inline_code(finding.found)}{examples}</td><td>{finding.count or "–"}</td>'
+            f'<td class="left">{inline_code(finding.done)}</td><td class="left">{inline_code(finding.advice)}</td></tr>'
         )
     return '<div class="scroll"><table class="wide">\n' + "\n".join(rows) + "\n</table></div>"
 

@@ -1,10 +1,12 @@
 """Format tables for the terminal, load Jinja templates, and embed images in pages."""
 
 import base64
+import re
 from collections.abc import Container, Iterable, Sequence
 from importlib import resources
 
 import jinja2
+from markupsafe import Markup, escape
 from tabulate import tabulate
 
 
@@ -25,7 +27,13 @@ def load_template(package: str, names: Sequence[str]) -> jinja2.Template:
         keep_trailing_newline=True,
         undefined=jinja2.StrictUndefined,
     )
+    environment.filters["inline_code"] = inline_code
     return environment.get_template(names[0])
+
+
+def inline_code(text: str) -> Markup:
+    """Escape a message for HTML, and turn each part between backticks into a ``code`` element."""
+    return Markup(re.sub(r"`([^`]+)`", r"<code>\1</code>", escape(text)))
 
 
 def data_url(image: bytes | memoryview, file_format: str = "jpeg") -> str:
