@@ -16,6 +16,7 @@ from pipeline_lib.utils.suggestions import suggest
 
 if TYPE_CHECKING:
     from flowdistill.runs.distill_folder import DistillFolder
+    from pipeline_lib.orchestration.plan import Plan
 
 logger = logging.getLogger(__name__)
 

@@ -4,6 +4,7 @@ import codecs
 import csv
 import itertools
 import math
+import mimetypes
 import pkgutil
 import re
 import unicodedata
@@ -42,7 +43,9 @@ def _open_text(path: Path, newline: str | None = None) -> Iterator[TextIO]:
         with path.open(encoding=encoding, newline=newline) as file:
             yield file
     except UnicodeDecodeError as error:
-        raise UserError(f"{path} is not text in UTF-8. Save it so; in Excel the file type is “CSV UTF-8”.") from error
+        if (mimetypes.guess_type(path.name)[0] or "").startswith("video/"):
+            raise UserError(f"{path} is a video. Pass a table of labels, or a folder of class folders.") from error
+        raise UserError(f"{path} is not UTF-8 text. In Excel, save it with the file type “CSV UTF-8”.") from error
 
 
 def composed(text: str) -> str:

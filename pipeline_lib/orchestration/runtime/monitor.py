@@ -157,7 +157,7 @@ class Monitor:
         if self.rules and running:
             lines.append(f"{'overall':10} {self.overall()}")
         elif is_waiting and not self._was_waiting:
-            lines.append(f"{'overall':10} {self.overall()}; the next jobs are queued")
+            lines.append(f"{'overall':10} {self.overall()}; waiting for the next jobs to start")
         self._was_waiting = is_waiting
         if lines:
             self._log("\n".join(lines))

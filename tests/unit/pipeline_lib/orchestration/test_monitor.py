@@ -115,7 +115,7 @@ def test_each_wait_in_the_queue_is_reported_once(tmp_path: Path, monkeypatch: py
     for statuses in [{}, {}, {}, {"teacher": running("teacher", 5, 5)}, {}, {}]:
         monitor.statuses = statuses
         monitor.log_progress()
-    assert ["queued" in line for line in lines] == [True, False, True]
+    assert ["waiting" in line for line in lines] == [True, False, True]
 
 
 def test_progress_is_printed_soon_and_stays_short_for_a_week(
