@@ -140,8 +140,8 @@ class DatasetConfig(Section):
     class looks like the mirror image of another; in a published dataset, always. ``by_label``: only if the class name
     does not mention left or right (Something-Something)."""
     num_shards: PositiveInt | None = None
-    """Number of shards, i.e. jobs per preprocessing stage. If null, it is derived from the number of annotated videos
-    (pipeline_lib/orchestration/plan.py) and fixed once the manifest exists."""
+    """Number of shards, i.e. jobs per preprocessing stage. If null, it is derived from the number and size of the
+    videos (pipeline_lib/orchestration/plan.py) and fixed once the manifest exists."""
     group_pattern: str | None = None
     """Regular expression searched in each video ID. Videos with identical capture groups have the same source and are
     assigned to the same subset. Applies to the format ``folder``, and to ``table`` if the CSV gives no group."""

@@ -7,7 +7,7 @@ import stat
 import time
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator, Sequence, Set
-from contextlib import closing
+from contextlib import closing, suppress
 from itertools import takewhile
 from pathlib import Path
 from typing import Any
@@ -134,6 +134,14 @@ def unknown_files(root: str) -> list[str]:
     runs = tuple(name.removesuffix("config.yaml") for name in names if name.endswith("/config.yaml"))
     suffixes = VIDEO_SUFFIXES | _OTHER_SUFFIXES
     return [name for name in names if split_suffix(name)[1] not in suffixes and not name.startswith(runs)]
+
+
+def video_sizes(roots: Sequence[str]) -> Iterator[int]:
+    """Yield the size in bytes of each video below the given folders, except for broken links."""
+    for root in roots:
+        for _, entry in _walk(root, folders=False):
+            with suppress(OSError):
+                yield entry.stat().st_size
 
 
 def videos_fingerprint(roots: Sequence[str], folders: bool = False, timeout: float = math.inf) -> str:

@@ -1,10 +1,11 @@
 """Turn a validated configuration into job specs and the artifacts that each target needs.
 
-Without ``num_shards``, the shard count depends on how many videos are listed when the manifest is first built. It is
+Without ``num_shards``, the shard count depends on the number and size of the videos when the manifest is first built. It is
 fixed from then on, because changing it would move videos between shards and recompute all frames and motion.
 """
 
 import itertools
+import math
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
@@ -34,7 +35,7 @@ from pipeline_lib.config.models import ModelConfig
 from pipeline_lib.config.proposals import PersonDetector
 from pipeline_lib.config.root import SELECTED, Config
 from pipeline_lib.datasets.annotation_files import annotation_paths, read_lines, read_listing
-from pipeline_lib.datasets.matching import apply_filter, files_below
+from pipeline_lib.datasets.matching import apply_filter, files_below, video_sizes
 from pipeline_lib.orchestration.checks.config_references import ancestors, check_experiments
 from pipeline_lib.orchestration.checks.pretrained import check_starts
 from pipeline_lib.orchestration.fidelity import as_published, differences
@@ -50,6 +51,9 @@ SUBSETS = ("train", "validation")
 
 # A dataset needs at least this many videos times S² to get S shards. The value gives HMDB51 (6,766 videos) 64 shards.
 _VIDEOS_OF_ONE = 6400 / 64**2
+# Starting a job takes several seconds. A shard with this many short clips, or this much video, takes much longer.
+_VIDEOS_PER_SHARD = 200
+_BYTES_PER_SHARD = 20_000_000
 
 
 def shards_for(num_videos: int) -> int:
@@ -62,6 +66,22 @@ def shards_for(num_videos: int) -> int:
     while number < MAX_AUTO_SHARDS and num_videos >= _VIDEOS_OF_ONE * (2 * number) ** 2:
         number *= 2
     return number
+
+
+def _shards_for_work(dataset: DatasetConfig, num_videos: int) -> int:
+    """Return ``shards_for``, but no more shards than there is work for. File sizes stand in for unknown durations."""
+    most = shards_for(num_videos)
+    entry = dataset.format_entry
+    # The videos of a published dataset may not have been downloaded yet, and frames take too long to list.
+    if not entry.is_custom or entry.folders_of_frames:
+        return most
+
+    num_bytes = 0
+    for size in video_sizes(dataset.videos):
+        num_bytes += size
+        if num_bytes >= most * _BYTES_PER_SHARD:
+            break
+    return min(most, math.ceil(max(1, num_videos / _VIDEOS_PER_SHARD, num_bytes / _BYTES_PER_SHARD)))
 
 
 def _min_num_videos(dataset: DatasetConfig) -> int:
@@ -88,7 +108,7 @@ def _automatic_shards(layouts: Iterable[Layout], name: str, dataset: DatasetConf
             # Parsing the annotations of Kinetics takes several seconds, and counting their lines almost none.
             if shards_for(_min_num_videos(dataset)) == MAX_AUTO_SHARDS:
                 return MAX_AUTO_SHARDS
-            return shards_for(len(apply_filter(read_listing(dataset).videos, dataset.filter)))
+            return _shards_for_work(dataset, len(apply_filter(read_listing(dataset).videos, dataset.filter)))
     return None
 
 

@@ -31,7 +31,7 @@ from pipeline_lib.manifest.summarize import one_line, read_findings, with_detail
 from pipeline_lib.models.pretrained.sources import SOURCES
 from pipeline_lib.orchestration.checks.config_references import check_experiments
 from pipeline_lib.orchestration.checks.pretrained import check_starts, fetch_named_weights, unfetchable_weights
-from pipeline_lib.orchestration.estimate import remaining_cost
+from pipeline_lib.orchestration.estimate import dataset_size, remaining_cost
 from pipeline_lib.orchestration.reruns import Reruns
 from pipeline_lib.orchestration.runtime.invocations import active_invocations, check_conflicts, workflow_record
 from pipeline_lib.orchestration.runtime.profiles import gpus_by_rule
@@ -274,8 +274,13 @@ class Preflight:
             raise UserError(f"{_NO_GPU}, and the jobs would take {cost.duration} on its CPU. {_FIND_GPU} {_USE_CPU}")
 
     def _training_pixels(self, replicate: Replicate) -> float:
-        # The manifest may not exist yet, but the number of shards is close to the square root of its size.
-        recipe = replicate.recipe.in_steps(self.config.datasets[replicate.dataset].shards ** 2)
+        dataset = self.config.datasets[replicate.dataset]
+        if dataset.format_entry.is_custom and replicate.recipe.epochs is not None:
+            num_videos = max(1, dataset_size(self.reruns.plan, replicate.dataset).train)
+        else:
+            # Parsing a published list takes seconds, and the number of shards is close to the square root of its size.
+            num_videos = dataset.shards**2
+        recipe = replicate.recipe.in_steps(num_videos)
         return recipe.num_steps * recipe.global_batch_size * _clip_pixels(replicate)
 
     # The data

@@ -1,5 +1,6 @@
 """Test that the number of shards depends on the number of videos, and is fixed once used."""
 
+import os
 from pathlib import Path
 from typing import Any
 
@@ -11,16 +12,17 @@ from pipeline_lib.orchestration.plan import shards_for
 from pipeline_lib.orchestration.reruns import Reruns
 
 
-def folder_of(path: Path, num_videos: int) -> Path:
+def folder_of(path: Path, num_videos: int, num_bytes: int) -> Path:
     for number in range(num_videos):
         file = path / ("left", "right")[number % 2] / f"{number}.mp4"
         file.parent.mkdir(parents=True, exist_ok=True)
         file.touch()
+        os.truncate(file, num_bytes)
     return path
 
 
-def overlay(path: Path, num_videos: int, **changes: Any) -> dict[str, Any]:
-    dataset = {"format": "folder", "videos": [str(folder_of(path / "videos", num_videos))]} | changes
+def overlay(path: Path, num_videos: int, num_bytes: int = 5_000_000, **changes: Any) -> dict[str, Any]:
+    dataset = {"format": "folder", "videos": [str(folder_of(path / "videos", num_videos, num_bytes))]} | changes
     return {"output": str(path / "output"), "datasets": {"mine": dataset}}
 
 
@@ -32,6 +34,15 @@ def overlay(path: Path, num_videos: int, **changes: Any) -> dict[str, Any]:
 )
 def test_shards_double_when_videos_quadruple(num_videos: int, expected: int) -> None:
     assert shards_for(num_videos) == expected
+
+
+@pytest.mark.parametrize(
+    ("num_videos", "num_bytes", "expected"), [(160, 50_000, 1), (160, 500_000, 4), (160, 10**8, 8), (600, 1000, 3)]
+)
+def test_the_number_of_shards_follows_the_work(
+    planned: Any, tmp_path: Path, num_videos: int, num_bytes: int, expected: int
+) -> None:
+    assert planned(overlay(tmp_path, num_videos, num_bytes)).configuration.datasets["mine"].shards == expected
 
 
 def test_twelve_videos_get_two_shards_by_default(planned: Any, tmp_path: Path) -> None:
