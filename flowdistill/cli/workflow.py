@@ -40,7 +40,7 @@ def run(
 
     --cores N          Use N CPU cores instead of all.
     --device DEVICE    Compute on `cpu` or `cuda`.
-    --dry-run          List the jobs and explain why they would run.
+    --dry-run          Show which stages would run, and why. Add -p to list every job.
     --configfile FILE  Read settings from FILE. Can be repeated.
     --set KEY=VALUE    Override one setting. Can be repeated.
     --profile NAME     Submit the jobs to a cluster, as in --profile slurm.

@@ -21,7 +21,7 @@ from rich.progress import BarColumn, Progress, TaskID, TextColumn
 from pipeline_lib.artifacts.checksums import digest
 from pipeline_lib.artifacts.job_status import STATUS_FOLDER, JobStatus
 from pipeline_lib.artifacts.locks import LockHeldError, artifact_lock
-from pipeline_lib.orchestration.runtime.flags import USER_COMMAND, read_flags
+from pipeline_lib.orchestration.runtime.flags import PREVIEW_FILE, USER_COMMAND, read_flags
 from pipeline_lib.orchestration.runtime.interrupts import WATCHER
 from pipeline_lib.orchestration.runtime.monitor import Monitor, job_label
 from pipeline_lib.utils.errors import UserError
@@ -218,7 +218,10 @@ def run_workflow(
         UserError: If an invocation with the same name is already active.
     """
     environment = os.environ | {USER_COMMAND: shlex.join(["flowdistill", "run", *targets, *options])}
-    if not read_flags(["snakemake", *options]).runs_jobs:
+    flags = read_flags(["snakemake", *options])
+    if flags.action == "run" and flags.is_dry_run and not flags.asks_for_details:
+        return _preview(snakemake_command(project, targets, options, snakefile), environment)
+    if not flags.runs_jobs:
         return subprocess.call(snakemake_command(project, targets, options, snakefile), env=environment)
 
     command = snakemake_command(project, targets, ["--quiet", "rules", "progress", "--nolock", *options], snakefile)
@@ -245,6 +248,24 @@ def run_workflow(
         if process.returncode and not display.num_failed:
             display.print(_tail(errors))
     return process.returncode
+
+
+def _preview(command: list[str], environment: dict[str, str]) -> int:
+    """Make a dry run, and print only the workflow's summary. Snakemake lists every job even with ``--quiet``."""
+    with tempfile.TemporaryDirectory() as scratch:
+        log = Path(scratch, "snakemake.log")
+        messages = Path(scratch, "messages.txt")
+        messages.touch()
+        with log.open("w") as file:
+            status = subprocess.call(command, env=environment | {PREVIEW_FILE: str(messages)}, stdout=file, stderr=file)
+
+        text = messages.read_text(encoding="utf-8").strip()
+        is_explained = any(line.startswith("error: ") for line in text.splitlines())
+        # Only Snakemake knows its own errors, and the jobs of a user's own rules.
+        if not text or (status and not is_explained):
+            text = _tail(log)
+    print(text, file=sys.stderr if status else sys.stdout)
+    return status
 
 
 def _stop_signals() -> list[signal.Signals]:

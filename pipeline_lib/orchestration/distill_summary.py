@@ -5,11 +5,15 @@ import shutil
 from pipeline_lib.artifacts.manifest_summary import read_summary
 from pipeline_lib.config.distillations import PREFIX
 from pipeline_lib.config.experiments import IMPORTED
+from pipeline_lib.config.root import Config
+from pipeline_lib.datasets.annotation_files import read_listing
+from pipeline_lib.datasets.matching import apply_filter
 from pipeline_lib.manifest.summarize import SPLIT, read_findings
 from pipeline_lib.orchestration.estimate import remaining_cost
 from pipeline_lib.orchestration.reruns import Reruns
 from pipeline_lib.planning.replicate import Replicate
-from pipeline_lib.utils.errors import UserError
+from pipeline_lib.utils.errors import UserError, counted, first_few
+from pipeline_lib.utils.suggestions import suggested_folder
 
 
 def pending_distillations(reruns: Reruns) -> list[str]:
@@ -28,6 +32,47 @@ def pending_distillations(reruns: Reruns) -> list[str]:
 def _pending_experiments(reruns: Reruns) -> set[str]:
     names = [name for name, rule in reruns.planned_jobs().items() if rule != "restore"]
     return {name.split("/")[1] for name in names if name.startswith("experiments/")}
+
+
+def describe_inputs(reruns: Reruns) -> str:
+    """Describe the datasets of the requested results and the presets of their distillations, a line each."""
+    config = reruns.plan.configuration
+    names = reruns.closure(reruns.requested)
+    lines = []
+    for dataset in [name.split("/")[1] for name in names if name.startswith("manifests/")]:
+        lines.append(f"Data:   {dataset}, {_describe_data(reruns, dataset)}")
+    for dataset in config.distillations:
+        if any(name.startswith(f"experiments/{PREFIX}{dataset}_") for name in names):
+            lines.append(_describe_preset(config, dataset))
+    if reruns.flags.profile is not None:
+        lines.append(f"Jobs:   as configured in {reruns.flags.profile}")
+    return "\n".join(lines)
+
+
+def _describe_data(reruns: Reruns, name: str) -> str:
+    dataset = reruns.plan.configuration.datasets[name]
+    if dataset.subset_of is not None:
+        return f"a subset of {dataset.subset_of}"
+    if dataset.synthetic is not None:
+        return counted(dataset.synthetic.num_train + dataset.synthetic.num_validation, "synthetic video")
+
+    source = first_few(list(filter(None, dataset.annotations.values())) or dataset.videos, 1, " ")
+    path = reruns.layout.summary(name)
+    if reruns.decide(reruns.jobs.name(path)).action == "done":
+        summary = read_summary(path)
+        return f"{summary.status.get('accepted', 0):,} usable videos of {len(summary.classes)} classes, from {source}"
+    if not dataset.format_entry.is_custom:
+        # Parsing the lists of Kinetics would double the time of a dry run.
+        return f"from {source}"
+    videos = apply_filter(read_listing(dataset).videos, dataset.filter)
+    classes = {label for video in videos for label in video.labels}
+    return f"{len(videos):,} listed videos of {len(classes)} classes, from {source}"
+
+
+def _describe_preset(config: Config, dataset: str) -> str:
+    name = config.distillations[dataset].preset
+    option = "--preset" if suggested_folder() else f"distillations.{dataset}.preset"
+    return f"Preset: {name} ({config.distill_presets[name].description}). Change it with {option}."
 
 
 def describe_distillation(reruns: Reruns, dataset: str) -> str:
@@ -54,7 +99,7 @@ def describe_distillation(reruns: Reruns, dataset: str) -> str:
         comparison += f" To use the test subset, set distillations.{dataset}.subset to `test`."
 
     lines = [
-        f"Preset: {name} ({preset.description}). Change it with distillations.{dataset}.preset.",
+        _describe_preset(plan.configuration, dataset),
         f"Model:  {baseline.trained.model.name} from {init_from} weights, "
         f"{recipe.steps:,} steps of {recipe.global_batch_size} clips.",
         *_model_notes(baseline, plan.replicates(f"{PREFIX}{dataset}_teacher")[0]),

@@ -23,6 +23,9 @@ from pipeline_lib.utils.suggestions import remember_config
 USER_COMMAND = "FLOWDISTILL_COMMAND"
 """The environment variable with the command that messages suggest repeating, if it is not ``snakemake`` itself."""
 
+PREVIEW_FILE = "FLOWDISTILL_PREVIEW"
+"""The environment variable that names a file for the workflow's own messages, if a dry run should show only those."""
+
 Action = Literal[
     "run",
     "graph",
@@ -100,6 +103,7 @@ class Flags:
         lists_rules: Whether Snakemake only lists the rules.
         is_dry_run: Whether ``--dry-run`` is given.
         is_quiet: Whether ``--quiet`` suppresses progress reports.
+        asks_for_details: Whether an option such as ``--printshellcmds`` asks for more of Snakemake's own output.
         is_local: Whether the jobs are known to run on this machine rather than on a cluster.
         profile: The file of the profile that ``--profile`` names, if it can be found.
         cores: The number of ``--cores``, or None for all.
@@ -115,6 +119,7 @@ class Flags:
     lists_rules: bool = False
     is_dry_run: bool = False
     is_quiet: bool = False
+    asks_for_details: bool = False
     is_local: bool = False
     profile: Path | None = None
     cores: int | None = None
@@ -188,6 +193,7 @@ def read_flags(argv: Sequence[str]) -> Flags:
         lists_rules=any(re.fullmatch(r"-l|--lt|--list.*", word) for word in words),
         is_dry_run=options.dry_run,
         is_quiet=_is_quiet(options.quiet),
+        asks_for_details=not {"-p", "--printshellcmds", "--verbose", "--debug-dag"}.isdisjoint(separate_words),
         is_local=options.executor == "local" and not has_unread_profile,
         profile=profile_file,
         cores=int(options.cores) if str(options.cores).isdigit() else None,

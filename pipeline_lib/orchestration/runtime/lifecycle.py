@@ -27,7 +27,13 @@ from pipeline_lib.orchestration.plan import Plan, load_plan
 from pipeline_lib.orchestration.reruns import Reruns
 from pipeline_lib.orchestration.rule_files import rule_names
 from pipeline_lib.orchestration.runtime import result_options
-from pipeline_lib.orchestration.runtime.flags import USER_COMMAND, command_with, read_flags, remember_config_options
+from pipeline_lib.orchestration.runtime.flags import (
+    PREVIEW_FILE,
+    USER_COMMAND,
+    command_with,
+    read_flags,
+    remember_config_options,
+)
 from pipeline_lib.orchestration.runtime.interrupts import INTERRUPTED, WATCHER, interrupt_after
 from pipeline_lib.orchestration.runtime.invocations import registered, workflow_record
 from pipeline_lib.orchestration.runtime.monitor import monitored, publish_plan
@@ -46,6 +52,10 @@ _HAS_FAILED = threading.Event()
 
 def log_message(message: str) -> None:
     """Print a message for the user, on the stream that they are watching."""
+    if PREVIEW_FILE in os.environ:
+        with open(os.environ[PREVIEW_FILE], "a", encoding="utf-8", errors="backslashreplace") as file:
+            print(message, file=file)
+        return
     # `flowdistill run` shows only standard output. Plain Snakemake reserves standard output for graphs and tables.
     print(message, file=sys.stdout if WATCHER in os.environ else sys.stderr, flush=True)
 
@@ -239,6 +249,9 @@ class Invocation:
         self._scratch.cleanup()
         if _HAS_FAILED.is_set():
             return
+        if PREVIEW_FILE in os.environ:
+            log_message(self._outcome)
+            return
 
         if self.flags.lists_files:
             lines = result_options.other_files(self.plan.layout, self._snakemake_output.getvalue(), self.scratch)
@@ -286,7 +299,8 @@ class Invocation:
     def _dry_run_summary(self) -> str:
         """Format what would run and why, and what finished work that would cost."""
         checkpoint_warnings = filter(None, map(self.reruns.checkpoint_warning, self.reruns.planned_jobs()))
-        paragraphs = [result_options.dry_run_table(self.reruns), "\n".join(checkpoint_warnings)]
+        describe = result_options.preview if PREVIEW_FILE in os.environ else result_options.dry_run_table
+        paragraphs = [describe(self.reruns), "\n".join(checkpoint_warnings)]
         edits = find_code_edits(self.reruns)
         if self._needs_confirmation(edits):
             paragraphs.append(f"warning: {self._question(edits)}")
@@ -307,7 +321,7 @@ class Invocation:
             self._preflight.check()
 
         for dataset in pending_distillations(self.reruns):
-            if dataset not in self._announced:
+            if dataset not in self._announced and PREVIEW_FILE not in os.environ:
                 self._announced.add(dataset)
                 log_message(describe_distillation(self.reruns, dataset))
 

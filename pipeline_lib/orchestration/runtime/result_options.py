@@ -13,6 +13,7 @@ from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.artifacts.locks import artifact_lock
 from pipeline_lib.artifacts.stage import read_sidecar
 from pipeline_lib.orchestration.code_edits import CodeEdits
+from pipeline_lib.orchestration.distill_summary import describe_inputs
 from pipeline_lib.orchestration.reruns import Reruns, differences
 from pipeline_lib.orchestration.runtime.invocations import active_invocations
 from pipeline_lib.orchestration.status import JobState, stage_name, stale_reason, workflow_status
@@ -20,10 +21,11 @@ from pipeline_lib.utils.errors import UserError, counted, first_few
 from pipeline_lib.utils.text import text_table
 
 _MAX_ROWS = 20
+_NEW_INPUTS = "its inputs may change"
 
 
-def dry_run_table(reruns: Reruns) -> str:
-    """Format a table of the jobs that would run and why, with one row for all jobs of a rule that share a reason."""
+def _planned_by_reason(reruns: Reruns) -> dict[tuple[str, str], list[str]]:
+    """Group the results that would be made by their rule and the reason, in the order of the stages."""
     omitted = reruns.omitted()
     planned = {name: rule for name, rule in reruns.planned_jobs().items() if name not in omitted}
     groups = defaultdict(list)
@@ -33,9 +35,33 @@ def dry_run_table(reruns: Reruns) -> str:
             groups["import_weights", "not imported yet"].append(weights)
     for name in reruns.in_order(planned):
         groups[planned[name], _why(reruns, name)].append(name)
+    return groups
+
+
+def preview(reruns: Reruns) -> str:
+    """Describe a dry run on one screen: the data, the presets, and a row for each rule that would run."""
+    names = defaultdict(list)
+    reasons = defaultdict(list)
+    for name in reruns.downloads:
+        names["download"].append(name)
+        reasons["download"] = ["files may be missing"]
+    for (rule, reason), results in _planned_by_reason(reruns).items():
+        names[rule] += results
+        reasons[rule].append(reason)
 
     rows = []
-    for (rule, reason), names in groups.items():
+    for rule, results in names.items():
+        subjects = dict.fromkeys(name.split("/")[1] for name in results)
+        causes = [reason for reason in reasons[rule] if reason != _NEW_INPUTS] or [_NEW_INPUTS]
+        rows.append([rule, str(len(results)), first_few(subjects, 1, " "), first_few(causes, 1, " ")])
+    table = text_table(("rule", "jobs", "for", "why"), rows, left=(0, 2, 3)) if rows else "Everything is up to date."
+    return "\n\n".join(filter(None, [describe_inputs(reruns), table]))
+
+
+def dry_run_table(reruns: Reruns) -> str:
+    """Format a table of the jobs that would run and why, with one row for all jobs of a rule that share a reason."""
+    rows = []
+    for (rule, reason), names in _planned_by_reason(reruns).items():
         results = first_few(dict.fromkeys(map(stage_name, names)), 1, " ")
         rows.append([rule, str(len(names)), results, reason])
     if not rows:
@@ -54,7 +80,7 @@ def _why(reruns: Reruns, name: str) -> str:
         return "deleted, and needed again"
     if not decision.state.description:
         return "not computed yet"
-    return "its inputs may change"
+    return _NEW_INPUTS
 
 
 def touch_summary(reruns: Reruns, kept: CodeEdits) -> str:
