@@ -15,7 +15,10 @@ COMMA := ,
 DENO := DENO_NO_UPDATE_CHECK=1 $(BIN)/deno
 # If .venv has been partly deleted, its Python is the system's, and pip must not install anything there.
 PIP := $(BIN)/python -m pip install --quiet --disable-pip-version-check --require-virtualenv
-UV := $(BIN)/python -m uv pip install --quiet --python $(BIN)/python
+# Without bytecode, every job compiles PyTorch again if PYTHONDONTWRITEBYTECODE is set or .venv is read-only.
+UV := $(BIN)/python -m uv pip install --quiet --compile-bytecode --python $(BIN)/python
+# No installer compiles an editable package.
+COMPILE := -m compileall -q flowdistill pipeline_lib
 
 # Print the pins. A PyTorch that the user has installed, such as 2.14.1+cu126 for an older GPU, replaces the pinned one.
 # .venv/.torch-pin tells it from a version that an earlier commit had pinned.
@@ -60,22 +63,24 @@ help: ## this list
 
 .PHONY: install
 install: $(STAMP) ## make .venv with the pinned dependencies, yt-dlp and the development tools
+	@$(BIN)/python $(COMPILE)
 
 # conda-forge's PyTorch with OpenBLAS is 700 MB smaller than that with MKL. It has its own versions of torch and
-# torchvision; everything else is pinned as in .venv. C++ headers and unused bytecode would add 190 MB.
+# torchvision; everything else is pinned as in .venv. Only torch.compile needs the C++ headers.
 .PHONY: install-cpu
 install-cpu: ## make .venv-cpu, without CUDA; needs micromamba, or CONDA=mamba or CONDA=conda
 	@command -v $(CONDA) > /dev/null || { echo "$(CONDA) is not installed: see docs/install.md" >&2; exit 1; }
 	$(CONDA) create --quiet --yes --prefix ./.venv-cpu --channel conda-forge \
 		python=3.11 pip 'pytorch=2.13=cpu_generic*' 'torchvision=0.28=cpu*'
 	grep -v '^torch' constraints.txt > .venv-cpu/constraints.txt
-	.venv-cpu/bin/python -m pip install --quiet --no-compile --constraint .venv-cpu/constraints.txt --editable .
+	.venv-cpu/bin/python -m pip install --quiet --constraint .venv-cpu/constraints.txt --editable .
 	rm -rf .venv-cpu/include
-	find .venv-cpu -name __pycache__ -prune -exec rm -rf {} +
+	.venv-cpu/bin/python $(COMPILE)
 	@echo 'To use it: export PATH="$(CURDIR)/.venv-cpu/bin:$$PATH"'
 
 .PHONY: demo
 demo: $(BIN)/flowdistill ## every stage on synthetic videos, in a few minutes; installs only what that needs
+	@$(BIN)/python $(COMPILE)
 	@$(BIN)/flowdistill run demo --cores $(CORES)
 
 .PHONY: docs
@@ -117,7 +122,7 @@ check: lint ## lint, and the documents' code blocks
 
 # On tiny tensors, more threads only add overhead. `make test-all` runs the same tests with the default number.
 .PHONY: pytest
-pytest: $(STAMP) ## the fast tests, in PROCESSES processes (2)
+pytest: install ## the fast tests, in PROCESSES processes (2)
 	@OMP_NUM_THREADS=1 $(PYTEST) -p first_collection -m "not slow and not soak"
 
 # Lint runs beside the tests, because mypy alone would leave a core idle. Libraries and killed processes leave temporary
@@ -128,7 +133,7 @@ test: ## lint and the fast tests, as CI runs them; at most 12 minutes on 2 cores
 		$(MAKE) --no-print-directory --jobs 2 lint pytest
 
 .PHONY: test-all
-test-all: lint ## lint and all tests but the soak tests; for the SLURM tests, run tests/slurm/start.sh first
+test-all: install lint ## lint and all tests but the soak tests; for the SLURM tests, run tests/slurm/start.sh first
 	$(call install,.[mlflow$(COMMA)wandb])
 	@sinfo > /dev/null 2>&1 || echo "The SLURM tests will be skipped. To run them, start SLURM as root: tests/slurm/start.sh" >&2
 	@$(PYTEST) -m "not soak"

@@ -208,7 +208,7 @@ def copy_sources(repository: Path, folder: Path) -> Project:
     for name in SOURCES:
         source = repository / name
         if source.is_dir():
-            shutil.copytree(source, folder / name, ignore=shutil.ignore_patterns("__pycache__"))
+            shutil.copytree(source, folder / name, ignore=shutil.ignore_patterns("*.nbi", "*.nbc", "*.pyc.*", "*.tmp*"))
         else:
             shutil.copy2(source, folder / name)
 
