@@ -3,6 +3,7 @@
 import os
 import sys
 from collections.abc import Sequence
+from pathlib import Path
 from typing import NoReturn
 
 from pipeline_lib.__main__ import main as run_job
@@ -10,6 +11,7 @@ from pipeline_lib.artifacts.progress import log_to_stderr
 from pipeline_lib.utils.entry_point import prepare_libraries, run_and_exit
 from pipeline_lib.utils.exit_status import report_errors
 from pipeline_lib.utils.platforms import IGNORE_WORKING_FOLDER
+from pipeline_lib.utils.suggestions import remember_program
 
 EXCLUDE_FROM_FINGERPRINT = True
 
@@ -31,6 +33,7 @@ def script() -> NoReturn:
     """Run the ``flowdistill`` command and exit."""
     # The working folder may be somebody else's run, so no subprocess may look for modules or programs there.
     os.environ.update(IGNORE_WORKING_FOLDER)
+    remember_program(Path(sys.argv[0]))
     run_and_exit(main)
 
 

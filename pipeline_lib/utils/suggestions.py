@@ -7,6 +7,7 @@ point therefore stores these in an environment variable, which its jobs inherit,
 import json
 import os
 import shlex
+import shutil
 from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
@@ -15,6 +16,7 @@ EXCLUDE_FROM_FINGERPRINT = True
 
 _VARIABLE = "FLOWDISTILL_CONFIG_OPTIONS"
 _FOLDER_VARIABLE = "FLOWDISTILL_TARGET_FOLDER"
+_PROGRAM_VARIABLE = "FLOWDISTILL_PROGRAM"
 
 
 def _remembered() -> dict[str, Any]:
@@ -30,6 +32,15 @@ def _options(configfiles: Iterable[Path], settings: Iterable[str]) -> list[str]:
         if not setting.startswith("after_code_edit="):
             options += ["--set", setting]
     return options
+
+
+def remember_program(script: Path) -> None:
+    """Make suggestions name the ``flowdistill`` script by its path, unless the user's shell finds it by name."""
+    if script.name != "flowdistill" or not script.is_file():
+        return
+    on_path = shutil.which("flowdistill")
+    if on_path is None or not script.samefile(on_path):
+        os.environ[_PROGRAM_VARIABLE] = str(script.absolute())
 
 
 def remember_config(configfiles: Iterable[Path], settings: Iterable[str], folder: Path | None = None) -> None:
@@ -92,5 +103,6 @@ def suggest(*words: str | Path, with_config: bool = True) -> str:
         if named["target"] in words:
             words = tuple(named["folder"] if word == named["target"] else word for word in words)
             config["options"] = named["options"]
-    command = shlex.join(["flowdistill", *map(str, words), *(config["options"] if with_config else [])])
+    program = os.environ.get(_PROGRAM_VARIABLE, "flowdistill")
+    command = shlex.join([program, *map(str, words), *(config["options"] if with_config else [])])
     return f"cd {shlex.quote(config['folder'])} && {command}" if config["folder"] else command
