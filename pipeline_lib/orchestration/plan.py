@@ -1,7 +1,7 @@
 """Turn a validated configuration into job specs and the artifacts that each target needs.
 
-Without ``num_shards``, the shard count depends on the number and size of the videos when the manifest is first built. It is
-fixed from then on, because changing it would move videos between shards and recompute all frames and motion.
+Without ``num_shards``, the shard count depends on the number and size of the videos when the manifest is first built.
+It is fixed from then on, because changing it would move videos between shards and recompute all frames and motion.
 """
 
 import itertools

@@ -61,14 +61,12 @@ def test_empty_folds_are_reported_once_and_before_any_training(folder: Path) -> 
     table.assign(group=list("abcabcabca")).to_csv(folder / "clips.csv", index=False)
     text = distill(folder, "clips.csv", "-o", "run", "--folds", "5", status=1)
     (error,) = [line for line in text.splitlines() if "no usable video" in line]
-    assert "4, 5" in error
+    assert "4, 5" in error and "--folds" in error
     assert not weights_files(folder)
 
 
 def test_a_table_gives_a_student_that_is_deployed_moved_and_updated(folder: Path) -> None:
-    text = distill(
-        folder, "clips.csv", "-o", "run", "--epochs", "30", "--set", "datasets.mine.num_shards=1", "--device", "cpu"
-    )
+    text = distill(folder, "clips.csv", "-o", "run", "--epochs", "30", "--device", "cpu")
     first = weights_files(folder)
     assert set(first) == {"teacher", "baseline", "d3d_distill_weight_1", "stem", "two_phase", "encoder"}
     assert {path.name for path in folder.iterdir()} == {"clips", "clips.csv", "run"}
@@ -80,16 +78,34 @@ def test_a_table_gives_a_student_that_is_deployed_moved_and_updated(folder: Path
     timings = read_checked_json(folder / "run/output/timings/distill_mine.json")["networks"]
     assert timings["distill_mine_teacher"]["seconds"] > timings["distill_mine_baseline"]["seconds"] > 0
 
-    predict, export, results = (shlex.split(line)[1:] for line in screen if line.startswith("  flowdistill"))
+    predict, export, results, fit = (shlex.split(line)[1:] for line in screen if line.startswith("  flowdistill"))
     assert "stale" not in flowdistill(folder, *predict, "-o", "predictions.csv") + flowdistill(folder, *results)
     flowdistill(folder, *export)
-    videos = (folder / "run/held_out.txt").read_text().splitlines()
+    held_out = pd.read_csv(folder / "run/held_out.csv")
+    videos = [os.path.normpath(folder / "run" / video) for video in held_out["video"]]
     exported = subprocess.check_output([sys.executable, "run/export/predict.py", predict[2]], cwd=folder, text=True)
     scores = ScoreFile(folder / "run/output/evaluations/distill_mine_student/1-0/twelve_views_test/scores.h5")
     expected = [softmax(clips.logits, axis=1).mean(axis=0) for clips in scores.clips(scores.ids)]
     for source, tolerance in ((folder / "predictions.csv", 0.001), (io.StringIO(exported), 0.01)):
         table = pd.read_csv(source).pivot(index="video", columns="label", values="probability")
+        table = table.rename(index=lambda video: os.path.normpath(folder / video))
         np.testing.assert_allclose(table.loc[videos, list(scores.classes)], expected, atol=tolerance)
+    np.testing.assert_allclose(held_out.filter(like="probability_"), expected, atol=1e-5)
+
+    # `fit` is tested on the same clips, and lists them in the same way.
+    flowdistill(folder, *fit, "--backbone", "none")
+    fitted = pd.read_csv(folder / "run/fit/held_out.csv")
+    assert list(fitted) == list(held_out)
+    assert sorted(os.path.normpath(folder / "run/fit" / video) for video in fitted["video"]) == sorted(videos)
+
+    # A copy of the project is up to date until its own table changes.
+    copy = shutil.copytree(folder, folder.with_name(f"{folder.name}_copy"))
+    assert "stale" not in flowdistill(copy, "results", "distill_mine", "--configfile", "run/distill.yaml")
+    distill(copy, "run")
+    assert weights_files(copy) == first
+    assert f"{folder}/" not in (copy / "run/output/report/distill_mine.html").read_text()
+    (copy / "clips.csv").write_text((copy / "clips.csv").read_text().replace(",one,", ",uno,"))
+    assert "stale" in flowdistill(copy, "results", "run")
 
     elsewhere = folder / "elsewhere"
     elsewhere.mkdir()
@@ -110,10 +126,15 @@ def test_a_table_gives_a_student_that_is_deployed_moved_and_updated(folder: Path
     config = elsewhere / "run/distill.yaml"
     saved = config.read_text()
     distill(elsewhere, "run", "--seeds", "1", "--dry-run")
-    # Only the new manifest shows that one class is left, and the refusal must not leave that manifest behind.
-    distill(elsewhere, "run", "--set", "datasets.mine.filter.largest_classes=1", status=1)
-    assert "stale" not in flowdistill(elsewhere, "status", "run")
     assert config.read_text() == saved
+
+    # Only the new manifest shows that one class is left. Changing the option back trains nothing.
+    key = "datasets.mine.filter.largest_classes"
+    assert key in distill(elsewhere, "run", "--set", f"{key}=1", status=1)
+    distill(elsewhere, "run", "--set", f"{key}=null")
+    assert weights_files(elsewhere) == second
+    assert "stale" not in flowdistill(elsewhere, "status", "run")
+
     config.write_text(saved + "experiments: {distill_mine_teacher: {overrides: {dropout: 0.1}}}\n")
     assert "stale" in flowdistill(folder, "predict", "elsewhere/run", videos[0])
     assert "stale" not in flowdistill(folder, "predict", "elsewhere/run/baseline", videos[0])
@@ -125,13 +146,13 @@ def test_a_table_gives_a_student_that_is_deployed_moved_and_updated(folder: Path
     assert "-o run" in distill(elsewhere, "run", status=2)
 
 
-def test_options_that_the_workflow_refuses_are_not_saved(folder: Path) -> None:
+def test_only_options_that_pass_validation_are_saved(folder: Path) -> None:
     torch.save(torchvision.models.video.r2plus1d_18().state_dict(), folder / "kinetics.pth")
     words = ["clips", "-o", "run", "--preset", "small"]
     assert "--preset gpu" in distill(folder, *words, "--init-from", "kinetics.pth", status=2)
-    distill(folder, *words, "--device", "cuda", status=1, CUDA_VISIBLE_DEVICES="")
+    assert "--device cpu" in distill(folder, *words, "--device", "cuda", status=1, CUDA_VISIBLE_DEVICES="")
     text = (folder / "run/distill.yaml").read_text()
-    assert "kinetics" not in text and "cuda" not in text
+    assert "kinetics" not in text and "cuda" in text
 
 
 def test_the_gpu_preset_runs_as_a_trial_from_a_checkpoint_file(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -1,5 +1,6 @@
 """Test how a folder of ``flowdistill distill`` names its models, and which options it refuses to save."""
 
+import shutil
 from pathlib import Path
 
 import pytest
@@ -9,6 +10,8 @@ from flowdistill import load_model
 from flowdistill.cli.app import run
 from flowdistill.runs.distill_folder import DistillFolder
 from flowdistill.workflow.distill_config import updated_config, write_config
+from pipeline_lib.orchestration.load_config import library_project
+from pipeline_lib.orchestration.plan import load_plan
 from pipeline_lib.utils.errors import UserError
 
 
@@ -55,7 +58,7 @@ def test_short_names_lead_to_the_planned_experiments_in_a_moved_folder(folder: D
         ("--set output=elsewhere", "--output"),
         ("--epochs 3 --lr -1", "lr"),
         ("--epochs 3 --model r3d18", "r3d_18"),
-        # This is refused only after the file has been written.
+        ("--set datasets.mine.validation_fraction=0", "flowdistill fit"),
         ("--epochs 3 --list-untracked", "gc"),
     ],
 )
@@ -70,7 +73,7 @@ def test_accepted_options_reach_the_recipes_of_the_next_call(folder: DistillFold
     options = (
         "--epochs 8 --lr 0.012 --batch-size 4 --folds 2 --device cpu --set datasets.mine.horizontal_flip=forbidden"
     )
-    assert run(["distill", "d3d", *options.split(), "--set", "trial=true", "--dry-run"]) == 0
+    assert run(["distill", "d3d", *options.split(), "--set", "trial=true", "--list-rules"]) == 0
 
     plan = DistillFolder(folder.path).plan()
     baseline = plan.replicate("distill_mine_baseline", split=2).training
@@ -90,10 +93,62 @@ def test_a_folder_from_somebody_else_runs_no_code(folder: DistillFolder, command
     assert not Path("executed").exists()
 
 
-def test_the_advice_on_a_missing_column_works(folder: DistillFolder) -> None:
+def test_the_advice_on_a_missing_column_works_in_a_dry_run_that_is_short_and_saves_nothing(
+    folder: DistillFolder, capfd
+) -> None:
     rows = [f"{path},{path.parent.name}" for path in sorted(Path("clips").glob("*/*"))]
     Path("labels.csv").write_text("\n".join(["path,what", *rows]))
     command = ["distill", "labels.csv", "-o", str(folder.path), "--dry-run"]
     with pytest.raises(UserError, match=r"datasets\.mine\.columns\.ROLE=NAME"):
         run(command)
+
+    files = {path: path.stat().st_mtime_ns for path in Path().rglob("*")}
     assert run([*command, "--set", "datasets.mine.columns.label=what"]) == 0
+    assert {path: path.stat().st_mtime_ns for path in Path().rglob("*")} == files
+    screen = "".join(capfd.readouterr())
+    assert len(screen.splitlines()) <= 24
+    assert all(word in screen for word in ("labels.csv", "small", "train_teacher"))
+
+
+@pytest.mark.parametrize("transfer", [shutil.copytree, shutil.move])
+@pytest.mark.parametrize(
+    ("source", "destination", "expected_folder", "expected_project"),
+    [
+        ("study", "other", "other/d3d", "other"),
+        ("study", "far/away/study", "far/away/study/d3d", "far/away/study"),
+        ("study/d3d", "study/first_try", "study/first_try", "study"),
+        ("study/d3d", "far/away/first_try", "far/away/first_try", "study"),
+    ],
+)
+def test_paths_follow_a_moved_or_copied_folder(
+    folder: DistillFolder, transfer, source: str, destination: str, expected_folder: str, expected_project: str
+) -> None:
+    Path("far/away").mkdir(parents=True)
+    shutil.copytree("clips", "study/clips")
+    Path("study/labels.csv").write_text("path,label\nclips/run/runa.mp4,run\n")
+    Path("link").symlink_to("study")
+    original = DistillFolder(Path("study/d3d"))
+    write_config(original.config_file, updated_config(original, Path("link/labels.csv"), None))
+    assert str(Path.cwd()) not in original.config_file.read_text()
+
+    transfer(source, destination)
+    moved = DistillFolder(Path(expected_folder))
+    project = Path(expected_project).resolve()
+    for _ in range(2):
+        plan = load_plan(library_project(), [moved.config_file], requested=[])
+        dataset = plan.configuration.datasets["mine"]
+        assert plan.layout == moved.layout
+        assert (dataset.annotations, dataset.videos) == ({"all": str(project / "labels.csv")}, [str(project)])
+        write_config(moved.config_file, updated_config(moved, None, None))
+
+
+def test_a_copy_without_its_table_does_not_read_the_original(folder: DistillFolder) -> None:
+    shutil.copytree("clips", "study/clips")
+    Path("study/labels.csv").write_text("path,label\nclips/run/runa.mp4,run\n")
+    original = DistillFolder(Path("study/d3d"))
+    write_config(original.config_file, updated_config(original, Path("study/labels.csv"), None))
+
+    shutil.copytree("study", "copy")
+    Path("copy/labels.csv").unlink()
+    with pytest.raises(UserError, match=r"copy/labels\.csv"):
+        run(["distill", "copy/d3d", "--dry-run"])

@@ -33,10 +33,10 @@ def test_edits_and_comments_survive_a_second_call(table: Path, tmp_path: Path) -
     folder = tmp_path / "run"
     path = save(folder, table, None, {"seeds": [0, 1]})
     edited = path.read_text().replace("overrides: {}", "overrides: {epochs: 5, schedule: {lr: 1e-3}}") + "# my note\n"
-    path.write_text(edited.replace("videos: [", "videos: [/more, "))
+    path.write_text(edited.replace("videos: [", "videos: [../more, "))
     expected = yaml.safe_load(path.read_text())
 
-    text = update(folder, table, None, {"distill_weight": [1.0, 10.0]})
+    text = save(folder, table, None, {"distill_weight": [1.0, 10.0]}).read_text()
     expected["distillations"]["mine"]["distill_weight"] = [1.0, 10.0]
     assert yaml.safe_load(text) == expected
     assert text.count("#") == edited.count("#")
@@ -76,9 +76,9 @@ def test_the_latest_length_replaces_the_earlier_one(table: Path, tmp_path: Path)
     assert config["distillations"]["mine"]["overrides"] == {"dropout": 0.1, "epochs": 3}
 
 
-def test_files_are_saved_with_absolute_paths_but_names_are_kept(table: Path, tmp_path: Path, monkeypatch) -> None:
+def test_files_are_saved_with_relative_paths_but_names_are_kept(table: Path, tmp_path: Path, monkeypatch) -> None:
     monkeypatch.chdir(tmp_path)
-    for name, expected in (("start.pth", str(tmp_path / "start.pth")), ("random", "random")):
+    for name, expected in (("start.pth", "../start.pth"), ("random", "random")):
         Path(name).touch()
-        config = yaml.safe_load(update(Path("run"), table, None, {"init_from": name}))
+        config = yaml.safe_load(save(Path("run"), table, None, {"init_from": name}).read_text())
         assert config["distillations"]["mine"]["init_from"] == expected

@@ -211,3 +211,16 @@ def test_a_true_gain_is_detected() -> None:
 def test_interval_bounds_are_rounded_outward():
     interval = Interval(0.2, 0.1239, 0.3211)
     assert (interval.format(), interval.format(signed=True)) == ("12.3 to 32.2", "+12.3 to +32.2")
+
+
+@pytest.mark.parametrize(("num_first", "num_second"), [(50, 26), (49, 48), (0, 3), (50, 50), (30, 20)])
+def test_a_gain_never_implies_an_impossible_accuracy(num_first: int, num_second: int) -> None:
+    videos = np.arange(50)
+    first, second = videos < num_first, videos < num_second
+    difference = difference_of_videos(first[None].astype(float), second[None].astype(float), limit=1.0)
+    clipped = difference.clipped_at(second.mean())
+    implied = second.mean() + np.array([clipped.low, clipped.high])
+    assert implied == pytest.approx(np.clip(second.mean() + np.array([difference.low, difference.high]), 0, 1))
+
+    interval = paired_interval(accuracy(first, videos), accuracy(second, videos))
+    assert -second.mean() <= interval.low <= interval.value <= interval.high <= 1 - second.mean()
