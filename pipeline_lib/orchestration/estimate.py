@@ -45,6 +45,10 @@ GIGAFLOPS_PER_CORE = 20.0
 """Achieved training GFLOP/s of one 2.4 GHz core, measured with narrow models on EgoGestAR."""
 TRAINED_FRAMES_PER_CORE = 1800.0
 """Frames per second that a core trains on, apart from the MACs. This limits small networks (measured at 48×48)."""
+STARTUP_SECONDS = 8.0
+"""The CPU time that a job spends on imports and on opening its inputs."""
+CPU_TIME_RANGE = (0.5, 1.4)
+"""The time that we assume for a fast and for a slow CPU, relative to the rates above."""
 BYTES_PER_PIXEL = 0.16
 """Size of an RGB JPEG at quality 75, and of one channel of a flow JPEG at quality 95."""
 ASPECT = 4 / 3
@@ -544,6 +548,26 @@ def _format_hours(hours: float) -> str:
 _STAGE_FOLDERS = {"manifest": "manifests", "training": "experiments", "evaluation": "evaluations"}
 
 
+def _wall_hours_on_cpu(stages: Iterable[tuple[StageCost, float]], limits: Limits) -> list[float]:
+    """Return a range of wall-clock hours, given each stage's cost and the fraction of it that is pending.
+
+    Independent stages run side by side. No schedule beats the longest stage or the work per core, and a greedy one
+    takes about their sum at most (Graham, "Bounds for certain multiprocessing anomalies", 1966).
+    """
+    work = 0.0
+    durations = [0.0]
+    for stage, fraction in stages:
+        cpu_hours = (stage.cpu_hours or 0.0) + stage.jobs * STARTUP_SECONDS / 3600
+        work += fraction * cpu_hours
+        durations.append(24 * fraction * (limits.days(replace(stage, cpu_hours=cpu_hours)) or 0.0))
+
+    num_cores = limits.cores or math.inf
+    shortest = max(work / num_cores, *durations)
+    longest = min(sum(durations), work / num_cores + (1 - 1 / num_cores) * max(durations))
+    fast, slow = CPU_TIME_RANGE
+    return [fast * shortest, slow * max(shortest, longest)]
+
+
 def remaining_cost(reruns: Reruns) -> RemainingCost:
     """Estimate the pending trainings and evaluations, and the pending jobs that they need, where they will run."""
     plan = reruns.plan
@@ -568,5 +592,8 @@ def remaining_cost(reruns: Reruns) -> RemainingCost:
     hours = []
     for stages in workloads:
         hours.append(24 * sum(pending_fraction(stage) * (limits.days(stage) or 0.0) for stage in stages))
+    if bounds[0] is None:
+        hours = _wall_hours_on_cpu([(stage, pending_fraction(stage)) for stage in workloads[0]], limits)
+        assumption = "The range goes from a fast desktop CPU to a slow server CPU, if nothing else is running."
     gigabytes = sum(pending_fraction(stage) * stage.gigabytes for stage in workloads[0])
     return RemainingCost(hours, gigabytes, limits.about, assumption)

@@ -11,6 +11,7 @@ import tempfile
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import cache
 from pathlib import Path
+from statistics import fmean
 from typing import Any, NamedTuple
 
 from pipeline_lib.artifacts.fingerprint import PLUGIN_PREFIX
@@ -270,7 +271,7 @@ class Preflight:
         except (UserError, RuntimeError) as error:
             self._warn(f"{_NO_GPU}, and the time on the CPU could not be estimated ({error}).")
             return
-        if min(cost.hours) > _MAX_HOURS_ON_CPU:
+        if fmean(cost.hours) > _MAX_HOURS_ON_CPU:
             raise UserError(f"{_NO_GPU}, and the jobs would take {cost.duration} on its CPU. {_FIND_GPU} {_USE_CPU}")
 
     def _training_pixels(self, replicate: Replicate) -> float:

@@ -141,6 +141,34 @@ def test_videos_that_show_no_class_require_a_multi_label_objective() -> None:
     check("baseline_demo", experiments={"baseline_demo": experiment}, datasets=datasets)
 
 
+def test_the_time_on_a_cpu_is_a_range_that_counts_parallel_trainings() -> None:
+    changes = {"datasets": listed("mine", train="ab", validation="ab"), "hardware": {"device": "cpu", "num_threads": 1}}
+    plan = load_plan(None, changes=changes, requested=["distill_mine"])
+    hours = {}
+    for cores in (1, 2, 64):
+        reruns = Reruns(plan, Flags(is_local=True, cores=cores))
+        reruns.request([plan.layout.report("distill_mine")])
+        hours[cores] = remaining_cost(reruns).hours
+        assert hours[cores][0] < hours[cores][1] < 4 * hours[cores][0]
+    assert hours[2][0] == pytest.approx(hours[1][0] / 2)
+    # The six trainings use one core each.
+    assert hours[64][0] > hours[1][0] / 6
+
+
+@pytest.mark.parametrize("is_set", [False, True])
+def test_multi_label_is_advised_only_if_it_is_not_set(is_set: bool) -> None:
+    datasets = listed("mine", train=["a", "b", "a|b"], validation="ab")
+    distillations = {"mine": {"preset": "small", "objective": {"multi_label": is_set}}}
+    reruns = Reruns(load_plan(None, changes={"datasets": datasets, "distillations": distillations}, requested=[]))
+    reruns.request([reruns.layout.report("distill_mine")])
+    assert main(reruns.arguments("manifests/mine/summary.json", "run-test", 1)) == 0
+    reruns.manifest_built("manifests/mine/summary.json")
+
+    messages: list[str] = []
+    preflight.Preflight(reruns, messages.append).warn_about_data()
+    assert any("multi_label" in message for message in messages) != is_set
+
+
 def test_a_softmax_over_one_class_is_refused() -> None:
     datasets = listed("mine", train="a", validation="a")
     with pytest.raises(UserError, match="another class"):
