@@ -11,7 +11,7 @@ from pipeline_lib.config.data import DatasetConfig
 from pipeline_lib.config.job_specs import ManifestSpec
 from pipeline_lib.datasets.annotation_files import read_listing
 from pipeline_lib.datasets.schema import ListedVideo
-from pipeline_lib.datasets.split import assign_folds, fold_subsets
+from pipeline_lib.datasets.split import assign_folds, fold_subsets, split_videos
 from pipeline_lib.manifest.build import build_manifest
 from pipeline_lib.manifest.findings import uneven_split_findings
 from pipeline_lib.utils.errors import UserError
@@ -78,3 +78,19 @@ def test_listed_splits_must_differ(tmp_path: Path) -> None:
     rows = ["path,label,subset_1,subset_2,subset_3", "a.mp4,a,train,val,train", "b.mp4,a,val,train,val"]
     with pytest.raises(UserError, match="1 and 3"):
         read_listing(table(tmp_path, rows, num_splits=3))
+
+
+def test_undoing_a_change_of_the_folds_restores_a_split_that_has_grown(tmp_path: Path) -> None:
+    def subsets(num_videos: int, num_splits: int, folder: Path) -> list[tuple[str, ...]]:
+        videos = [ListedVideo(str(index), ("ab"[index % 2],), (), ()) for index in range(num_videos)]
+        contents = {video.id: video.id for video in videos}
+        dataset = DatasetConfig(format="folder", num_splits=num_splits)
+        videos = split_videos(videos, set(contents), dict.fromkeys(contents, ""), contents, dataset, folder)
+        return [video.subsets for video in videos]
+
+    subsets(20, 1, tmp_path)
+    grown = subsets(60, 1, tmp_path)
+    assert grown != subsets(60, 1, tmp_path / "fresh")
+    subsets(60, 5, tmp_path)
+    subsets(60, 3, tmp_path)
+    assert subsets(60, 1, tmp_path) == grown

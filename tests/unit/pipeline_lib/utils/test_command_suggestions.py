@@ -1,7 +1,10 @@
 """Test that a suggested command selects the configuration of the command that suggests it."""
 
+import os
 import re
 import shlex
+import subprocess
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -45,3 +48,11 @@ def test_missing_results_suggest_the_run_that_writes_them(
     (command,) = re.findall("`(flowdistill .*?)`", capsys.readouterr().err)
     assert command == f"flowdistill run report --configfile my.yaml --set output={tmp_path}/other"
     assert suggest("gc") == "flowdistill gc"
+
+
+@pytest.mark.slow
+def test_a_suggestion_works_in_a_shell_that_has_not_activated_the_environment(tmp_path: Path) -> None:
+    options = {"cwd": tmp_path, "env": os.environ | {"PATH": os.defpath}, "capture_output": True, "text": True}
+    refusal = subprocess.run([Path(sys.executable).with_name("flowdistill"), "results", "demo"], check=False, **options)
+    (command,) = re.findall("`(.*?)`", refusal.stderr)
+    assert "train_teacher" in subprocess.run(f"{command} --dry-run", shell=True, check=True, **options).stdout
