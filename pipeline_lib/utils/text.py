@@ -33,7 +33,7 @@ def load_template(package: str, names: Sequence[str]) -> jinja2.Template:
 
 def inline_code(text: str) -> Markup:
     """Escape a message for HTML, and turn each part between backticks into a ``code`` element."""
-    return Markup(re.sub(r"`([^`]+)`", r"<code>\1</code>", escape(text)))
+    return Markup(re.sub(r"`([^`]+)`", r"<code>\1</code>", str(escape(text))))
 
 
 def data_url(image: bytes | memoryview, file_format: str = "jpeg") -> str:
