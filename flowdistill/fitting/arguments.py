@@ -23,13 +23,22 @@ from flowdistill.runs import trust
 from flowdistill.runs.dataset import FitDataset
 from flowdistill.runs.held_out import HELD_OUT
 from flowdistill.runs.layout import FUSION, FUSION_REPORT, HEADER, RunLayout
-from flowdistill.runs.options import FitOptions, KnownVideo, LastFit, read_options, write_options
+from flowdistill.runs.options import (
+    FitOptions,
+    KnownVideo,
+    LastFit,
+    find_base,
+    read_options,
+    rebase,
+    stored_options,
+    write_options,
+)
 from flowdistill.runs.spec import BACKBONE_ALIASES, FitSpec, run_layout
 from flowdistill.temporal.regions import parse_regions, write_regions
 from pipeline_lib.artifacts.atomic import write_bytes
 from pipeline_lib.manifest.summarize import read_findings
 from pipeline_lib.utils.errors import UserError, nearest
-from pipeline_lib.utils.paths import absolute_path, stored_path
+from pipeline_lib.utils.paths import AmbiguousMoveError, absolute_path, stored_path
 from pipeline_lib.utils.platforms import relative_path
 from pipeline_lib.utils.storage import as_path, is_remote
 
@@ -129,6 +138,7 @@ class PendingSources:
         self._uncommitted_files: list[Path] = []
         self._videos: dict[str, KnownVideo] = {}
         self._given = {name: value for name, value in given.items() if value is not None}
+        self._settle_move(labels)
         stored = read_options(run)
         self.is_new = stored is None
         self._stored = stored
@@ -178,6 +188,25 @@ class PendingSources:
     def __exit__(self, *_: object) -> None:
         for path in (*self._uncommitted_files, self._layout.staged_regions()):
             path.unlink(missing_ok=True)
+
+    def _settle_move(self, labels: str | Path | pd.DataFrame) -> None:
+        """If it is unclear which files a moved run means, let the files that this call names decide for all of them."""
+        if not run_layout(self._run):
+            return
+        try:
+            find_base(self._run)
+        except AmbiguousMoveError:
+            names = [*self._given.get("more_labels", ()), self._given.get("videos")]
+            if not isinstance(labels, pd.DataFrame):
+                if absolute_path(labels) == self._run.as_posix():
+                    raise
+                names.append(labels)
+            former = Path(LastFit.read(self._run).folder)
+            stored = stored_options(self._run).paths
+            left_behind = {absolute_path(path, former) for path in stored}
+            left_behind -= {absolute_path(path, self._run) for path in stored}
+            means_former = any(absolute_path(name) in left_behind for name in names if name)
+            rebase(self._run, former if means_former else self._run)
 
     def _update_trust(self) -> None:
         """Trust the plug-ins and files that this call names, and refuse stored plug-ins that are not trusted."""
@@ -255,6 +284,8 @@ class PendingSources:
         """Accept replaced videos or archive their labels, and describe what was done. It is stored at once."""
         if self._stored is None:
             raise UserError("--accept-replacement and --archive-labels need an existing run.")
+        # The decisions store some of the paths anew, and all of them have to start at the same folder.
+        rebase(self._run, find_base(self._run))
         videos = None
         with suppress(UserError):
             videos = known_videos(self._read(num_cores))

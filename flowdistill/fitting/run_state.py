@@ -22,7 +22,7 @@ from flowdistill.labels.scan import label_files, scan_dataset
 from flowdistill.labels.source import LabelSource
 from flowdistill.runs.dataset import FitDataset
 from flowdistill.runs.layout import FUSION, RunLayout
-from flowdistill.runs.options import FitOptions, LastFit, parse_options, path_resolver, read_options
+from flowdistill.runs.options import FitOptions, LastFit, find_base, parse_options, path_resolver, read_options
 from flowdistill.runs.spec import EncoderRecord, FeatureRequest, FitSpec, Footage
 from flowdistill.temporal.regions import read_regions
 from pipeline_lib.artifacts.atomic import write_bytes
@@ -36,6 +36,7 @@ from pipeline_lib.datasets.matching import FileIndex
 from pipeline_lib.utils import cpu
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.paths import absolute_path
+from pipeline_lib.utils.platforms import shell_command
 from pipeline_lib.utils.storage import as_path, is_remote
 from pipeline_lib.video.content import file_identity, read_shard_list
 
@@ -97,11 +98,31 @@ def _labels_digest(dataset: FitDataset, source: LabelSource) -> str:
     return digest([source.edits_digest(dataset), reading, *(path.is_file() and file_digest(path) for path in paths)])
 
 
+def _check_labels_exist(run: Path, options: FitOptions) -> None:
+    """Raise ``UserError`` if label files are missing, with a command that keeps all the others."""
+    files = [options.labels, *options.more_labels]
+    missing = [file for file in files if not as_path(file).exists()]
+    if not missing or not RunLayout(run).config().is_file():
+        return
+
+    kept = [file for file in files if file not in missing]
+    reset = ["--reset", "more_labels"] if options.more_labels else []
+    command = shell_command(["flowdistill", "fit", *(kept or ["LABELS"]), "-o", str(run), *reset])
+    verb, pronoun = ("is", "it") if len(missing) == 1 else ("are", "them")
+    remedy = f"name the new location with `{command}`."
+    if kept:
+        remedy = f"continue without {pronoun} with `{command}`. If a file has moved, add its new path after the others."
+    raise UserError(f"{' and '.join(missing)} {verb} missing. Restore {pronoun}, or {remedy}")
+
+
 def infer_dataset(run: Path, options: FitOptions, source: LabelSource, as_labeled: bool = False) -> FitDataset:
     """Infer the format, the video folders, the window and the number of folds from the current labels.
 
     With ``as_labeled``, a recording that is missing or has been replaced is read as it was when it was labeled.
     """
+    # This raises an error if it is unclear which files a moved run means.
+    find_base(run)
+    _check_labels_exist(run, options)
     for name, path in options.model_dump(include={"regions", "sheet", "videos"}, exclude_none=True).items():
         if not as_path(path).exists():
             option = "region" if name == "regions" else name
@@ -256,6 +277,7 @@ def current_dataset(spec: FitSpec, source: LabelSource) -> FitDataset:
     if (
         files == [options.labels, *options.more_labels]
         and is_read_alike
+        and all(file in dataset.label_roots and as_path(file).is_file() for file in dataset.more_labels)
         and all(as_path(folder).is_dir() for folder in dataset.videos)
         and options.videos in (None, dataset.videos[0])
     ):
@@ -264,8 +286,10 @@ def current_dataset(spec: FitSpec, source: LabelSource) -> FitDataset:
     try:
         current = infer_dataset(spec.run, options, source, as_labeled=True)
     except UserError:
-        # A run that was copied without its videos can still show its results.
-        if are_videos_missing(spec.run):
+        # A run that was copied without its videos can still show its results, but not from the original's labels.
+        own_files = [options.labels, *options.more_labels]
+        own_files += map(path_resolver(spec.run), LastFit.read(spec.run).label_files)
+        if are_videos_missing(spec.run) and not any(file not in own_files and as_path(file).exists() for file in files):
             return dataset
         raise
     if bool(current.window) != bool(dataset.window):

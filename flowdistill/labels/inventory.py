@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 import pyarrow as pa
 
-from flowdistill.labels.listing import RecordingListing, write_recordings
+from flowdistill.labels.listing import RecordingListing, locate_videos, write_recordings
 from flowdistill.labels.paths import VideoIndex
 from flowdistill.labels.source import LABEL_FILES, ClipFile, LabelSource
 from flowdistill.runs.dataset import FitDataset
@@ -104,7 +104,7 @@ class _Probed(NamedTuple):
 def _probe_videos(dataset: FitDataset, source: LabelSource, probe_cache: Path, num_workers: int) -> _Probed:
     listing, listed = list_videos(dataset, source)
     index = VideoIndex.of(dataset)
-    videos = steps.match_files(listed, index, dataset)
+    videos = locate_videos(listed, index, dataset)
     findings = check_labels(DATASET_NAME, videos, listing.classes) if dataset.format == "table" else []
     probed, _ = steps.probe_all(videos, index, dataset, probe_cache, num_workers)
     probes = dict.fromkeys((video.path for video in videos), Probe()) | probed

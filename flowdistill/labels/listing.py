@@ -9,19 +9,23 @@ import pyarrow as pa
 from pydantic import TypeAdapter
 
 from flowdistill.labels.formats import read_rows
-from flowdistill.labels.paths import VideoIndex, find_file
+from flowdistill.labels.paths import OWN_FOLDER_HINT, VideoIndex, find_file, identical_namesakes, source_indexes
 from flowdistill.labels.source import LabelSource
 from flowdistill.runs.dataset import FitDataset
 from flowdistill.runs.layout import EVENTS
-from flowdistill.temporal.events import Recording, Row
+from flowdistill.temporal.events import Recording
 from pipeline_lib.artifacts import tables
 from pipeline_lib.artifacts.layout import MANIFEST
 from pipeline_lib.datasets.annotation_files import CsvRow, all_sources, composed
 from pipeline_lib.datasets.custom import in_all_splits, read_folder, read_table
+from pipeline_lib.datasets.label_tables import NO_CLASS
 from pipeline_lib.datasets.matching import VIDEO_SUFFIXES, split_suffix, video_id
 from pipeline_lib.datasets.reserved_labels import BACKGROUND
 from pipeline_lib.datasets.schema import ACCEPTED, UNLABELED, Crop, Finding, LabelNotes, ListedVideo, Listing
+from pipeline_lib.datasets.table_paths import is_from_elsewhere
 from pipeline_lib.utils.errors import UserError
+from pipeline_lib.utils.paths import absolute_path
+from pipeline_lib.utils.storage import as_path
 
 _JSON = TypeAdapter(list[Recording], config={"ser_json_inf_nan": "constants"})
 
@@ -42,50 +46,90 @@ def _label_studio_rows(dataset: FitDataset, path: Path, notes: LabelNotes) -> li
     return list(tasks.values())
 
 
-def _read_clip_tables(dataset: FitDataset) -> Listing:
-    return read_table(dataset, {".json": partial(_label_studio_rows, dataset)})
+def locate_videos(videos: Sequence[ListedVideo], index: VideoIndex, dataset: FitDataset) -> list[ListedVideo]:
+    """Set the ``path`` of each listed video that has a file. The clips of several sources already have theirs."""
+    # The data checks are slow to import, and opening a run seldom needs them.
+    from pipeline_lib.manifest.steps import match_files
+
+    return list(videos) if dataset.more_labels and not dataset.window else match_files(videos, index, dataset)
+
+
+def _renamed(clip: ListedVideo, name: str) -> ListedVideo:
+    """Spell the path of a clip differently, also in its id and in the default group of a segment."""
+    old_id, new_id = video_id(clip.names[0]), video_id(name)
+    group = new_id if clip.trim and clip.group == old_id else clip.group
+    return clip._replace(id=clip.id.replace(old_id, new_id, 1), names=(name,), group=group)
+
+
+def _combine_clip(first: ListedVideo, second: ListedVideo, first_source: str, second_source: str) -> ListedVideo:
+    """Combine what two sources say about a clip, and raise ``UserError`` if they disagree."""
+
+    def statements(clip: ListedVideo) -> dict[str, str]:
+        stated = {"group": "" if clip.group == video_id(clip.names[0]) else clip.group}
+        if UNLABELED not in clip.subsets:
+            stated |= {"label": "|".join(sorted(clip.labels)) or NO_CLASS, "subset": "|".join(clip.subsets)}
+        return {role: value for role, value in stated.items() if value}
+
+    earlier, later = statements(first), statements(second)
+    for role, value in earlier.items():
+        if later.get(role, value) != value:
+            raise UserError(
+                f"The {role} of {first.names[0]} is {value} in {first_source}, but {later[role]} in {second_source}. "
+                "Correct one of them."
+            )
+    labeled = second if "label" not in earlier or "subset" in later else first
+    return first._replace(labels=labeled.labels, subsets=labeled.subsets, group=later.get("group", first.group))
+
+
+def _combine_sources(dataset: FitDataset) -> Listing:
+    """Match the clips of each source with their files as if it were the only one, and list each clip once."""
+    indexes = source_indexes(dataset)
+    sources = dataset.sources()
+    listings = {key: read_clips(source) for key, source in sources.items()}
+    notes = replace(listings[""].notes, format="list of clips", warnings={})
+
+    combined: list[ListedVideo] = []
+    origins: list[str] = []
+    names: dict[str, str] = {}
+    for key, source in sources.items():
+        for message, examples in listings[key].notes.warnings.items():
+            notes.warn(message, *examples)
+        clips = locate_videos(listings[key].videos, indexes[key], source)
+        files = {clip.path for clip in clips if clip.path}
+        if clips and not files:
+            raise UserError(f"No clip of {source.source_name} is in {', '.join(source.videos)}. {OWN_FOLDER_HINT}")
+
+        originals = identical_namesakes(files, {clip.path for clip in combined if clip.path})
+        rows = {(clip.path or clip.id, clip.start, clip.end): row for row, clip in enumerate(combined)}
+        for clip in clips:
+            file = originals.get(clip.path, clip.path)
+            place = file or absolute_path(as_path(source.videos[0]) / clip.names[0])
+            # The same path in tables of different folders means different clips, which need different ids.
+            keeps_name = not key or (indexes[key] is indexes[""] and not is_from_elsewhere(clip.names[0]))
+            name = clip.names[0] if keeps_name else indexes[""].relative(place)
+            clip = _renamed(clip, names.setdefault(place, name))._replace(path=file)
+            row = rows.get((clip.path or clip.id, clip.start, clip.end))
+            if row is None:
+                combined.append(clip)
+                origins.append(source.source_name)
+                continue
+            merged = _combine_clip(combined[row], clip, origins[row], source.source_name)
+            if merged != combined[row]:
+                combined[row], origins[row] = merged, source.source_name
+    return replace(listings[""], videos=combined, notes=notes, has_negatives=True)
 
 
 def read_clips(dataset: FitDataset) -> Listing:
-    """List the clips in class folders, CSV files or exports of Label Studio, and add the further label files.
+    """List the clips in class folders, CSV files or exports of Label Studio.
 
     Raises:
-        UserError: If two sources give a clip different labels.
+        UserError: If two sources give a clip different labels, groups or subsets.
     """
-    listing = read_folder(dataset) if dataset.format == "folder" else _read_clip_tables(dataset)
-    if not dataset.more_labels:
-        return listing
-
-    index = VideoIndex.of(dataset)
-    videos = list(listing.videos)
-    positions = {(index.find(one.names[0], one.labels), one.start, one.end): row for row, one in enumerate(videos)}
-    first_source = ", ".join(filter(None, dataset.annotations.values())) or dataset.videos[0]
-    sources: dict[int, str] = {}
-    for source in dataset.more_labels:
-        table = dataset.model_copy(update={"format": "table", "annotations": {"train": source}})
-        for video in _read_clip_tables(table).videos:
-            if UNLABELED in video.subsets:
-                continue
-            path = video.names[0]
-            file = index.find(f"{Path(source).parent.as_posix()}/{path}")
-            file = file or find_file(Row(source, path, is_foreign=True), index)[0]
-            row = positions.setdefault((file, video.start, video.end), len(videos))
-            if row == len(videos):
-                name = index.relative(file)
-                videos.append(video._replace(id=video.id.replace(video_id(path), video_id(name), 1), names=(name,)))
-            elif UNLABELED in videos[row].subsets:
-                group = videos[row].group or video.group
-                videos[row] = videos[row]._replace(labels=video.labels, subsets=video.subsets, group=group)
-            elif set(video.labels) == set(videos[row].labels):
-                continue
-            else:
-                raise UserError(
-                    f"{index.relative(file)} is labeled {'|'.join(videos[row].labels)} in "
-                    f"{sources.get(row, first_source)}, but {'|'.join(video.labels)} in {source}. Correct one of them."
-                )
-            sources[row] = source
-    listing.notes.format = "list of clips"
-    return replace(listing, videos=videos, has_negatives=True)
+    if dataset.more_labels:
+        return _combine_sources(dataset)
+    if dataset.format == "folder":
+        return read_folder(dataset)
+    return read_table(dataset, {".json": partial(_label_studio_rows, dataset)})
 
 
 def recording_id(recording: Recording) -> str:

@@ -6,9 +6,10 @@ A path that exists always means that file. Otherwise, it follows a video that th
 import os
 import re
 from collections import defaultdict
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
-from itertools import product
+from functools import partial
+from itertools import chain, product
 from pathlib import Path, PureWindowsPath
 from typing import NamedTuple
 
@@ -22,6 +23,10 @@ from pipeline_lib.utils.platforms import shell_command
 from pipeline_lib.utils.storage import as_path, is_remote
 from pipeline_lib.video.content import hash_file
 
+OWN_FOLDER_HINT = (
+    "Each label file is matched with the videos in its own folder. Move it next to its videos, or pass `--videos "
+    "FOLDER` with a folder that holds the videos of all label files."
+)
 _UPLOAD_PREFIX = re.compile(r"^[0-9a-f]{8}-")
 
 
@@ -38,6 +43,11 @@ def shared_tail(first: str, second: str) -> int:
 def ends_alike(first: str, second: str) -> bool:
     """Return whether two paths agree, apart from their suffixes and from leading folders that one of them lacks."""
     return shared_tail(first, second) == min(len(path_parts(first)), len(path_parts(second)))
+
+
+def is_below(file: str, folders: Iterable[str]) -> bool:
+    """Return whether a path lies in any of the folders, at any depth."""
+    return any(map(as_path(file).is_relative_to, folders))
 
 
 def unconfirmed_match(name: str, file: str) -> str:
@@ -74,6 +84,27 @@ def checksums(files: Iterable[str]) -> dict[str, str]:
     return contents
 
 
+def identical_namesakes(files: Collection[str], in_use: Collection[str]) -> dict[str, str]:
+    """Map the videos of a label file to those in use with the same name and content, as in two copies of a project.
+
+    Videos that the label file itself tells apart stay separate.
+    """
+    namesakes = defaultdict(list)
+    for other in sorted(set(in_use).difference(files)):
+        namesakes[as_path(other).stem].append(other)
+    added = [file for file in sorted(set(files).difference(in_use)) if as_path(file).stem in namesakes]
+    contents = checksums({*added, *(other for file in added for other in namesakes[as_path(file).stem])})
+
+    originals = {}
+    for file in filter(contents.get, added):
+        candidates = namesakes[as_path(file).stem]
+        twins = [other for other in candidates if contents.get(other) == contents[file]]
+        if twins:
+            originals[file] = max(twins, key=partial(shared_tail, file))
+            candidates.remove(originals[file])
+    return originals
+
+
 class Relocation(NamedTuple):
     """Where to look for a path that does not exist.
 
@@ -103,14 +134,21 @@ def label_folders(dataset: FitDataset) -> list[str]:
 
 
 class VideoIndex(TableIndex):
-    """The videos of a run. A path that exists is never relocated, even if it leads out of the roots."""
+    """The videos of a run. A path that exists is never relocated, even if it leads out of the roots.
+
+    Attributes:
+        other_folders: Where the run's other label files have their videos. A video that has been moved away from
+            there is followed only if a path names its former place exactly.
+    """
 
     def __init__(
         self, roots: Sequence[str], is_relocated: bool = False, bases: Sequence[str] = (), moved: Mapping[str, str] = {}
     ) -> None:
         super().__init__(roots, is_relocated, bases)
         self.relocation = Relocation(self.roots[0] if is_relocated and roots else "", moved)
+        self.other_folders: Collection[str] = ()
         self._former_paths = defaultdict(list)
+        self._destinations = set(moved.values())
         for path in moved:
             self._former_paths[video_stem(path_parts(path)[-1])].append(path)
 
@@ -124,14 +162,28 @@ class VideoIndex(TableIndex):
         parts = path_parts(name) if self._former_paths else []
         if not parts or any((as_path(folder) / name).is_file() for folder in self.bases or self.roots):
             return None
-        files = set()
-        for former in self._former_paths.get(video_stem(parts[-1]), ()):
-            has_same_suffix = parts[-1] in (video_stem(parts[-1]), path_parts(former)[-1])
-            may_have_other_folders = self.roots and (self.is_relocated or is_from_elsewhere(name))
-            is_named = ends_alike(name, former) or (may_have_other_folders and ends_alike(name, self.relative(former)))
-            if has_same_suffix and is_named:
-                files.add(self.relocation.moved[former])
+
+        def rank(path: str) -> tuple[bool, int]:
+            return self.is_exact(name.replace("\\", "/"), path), shared_tail(name, path)
+
+        formers = [path for path in self._former_paths.get(video_stem(parts[-1]), ()) if self._may_mean(name, path)]
+        if not formers:
+            return None
+        # The video that has moved may only be a namesake, which another label file means.
+        unmoved = [file for file in self.ending_in(parts[-1:]) if file not in self._destinations]
+        best = max(map(rank, [*formers, *unmoved]))
+        files = {self.relocation.moved[path] for path in formers if rank(path) == best}
         return files.pop() if len(files) == 1 else None
+
+    def _may_mean(self, name: str, former: str) -> bool:
+        """Return whether a path could have been matched with a video while that was at its former path."""
+        if is_below(former, self.other_folders) and not is_below(former, [*self.bases, *self.roots]):
+            return self.is_exact(name, former)
+        file_name = path_parts(name)[-1]
+        if file_name not in (video_stem(file_name), path_parts(former)[-1]):
+            return False
+        may_have_other_folders = bool(self.roots) and (self.is_relocated or is_from_elsewhere(name))
+        return ends_alike(name, former) or (may_have_other_folders and ends_alike(name, self.relative(former)))
 
     def as_written(self, name: str) -> str | None:
         """Return the file at a path that would otherwise be relocated, if there is one."""
@@ -161,6 +213,19 @@ class VideoIndex(TableIndex):
             if new_keys < old_keys:
                 relocated[file] = regions_for(regions, former)
         return relocated
+
+
+def source_indexes(dataset: FitDataset) -> dict[str, VideoIndex]:
+    """Index the videos that each of a dataset's ``sources`` finds on its own."""
+    sources = dataset.sources()
+    folders = {name: (*label_folders(source), *source.videos) for name, source in sources.items()}
+    # Label files in the same folder share an index, so that the folder is searched only once.
+    indexes: dict[tuple[str, ...], VideoIndex] = {}
+    for name, own_folders in folders.items():
+        if own_folders not in indexes:
+            indexes[own_folders] = VideoIndex.of(sources[name])
+            indexes[own_folders].other_folders = set(chain(*folders.values())).difference(own_folders)
+    return {name: indexes[own_folders] for name, own_folders in folders.items()}
 
 
 def find_file(row: Row, index: VideoIndex) -> tuple[str, bool]:
@@ -200,4 +265,5 @@ def find_file(row: Row, index: VideoIndex) -> tuple[str, bool]:
             f"the table has no column of video paths, and there is no video with its name, {Path(row.path).name}, in "
             f"{', '.join(index.roots)}. Name the column with --columns path=COLUMN."
         )
-    raise UserError(f"there is no file {row.path} in {', '.join(index.roots)}.")
+    hint = f" {OWN_FOLDER_HINT}" if index.other_folders and not index.is_relocated else ""
+    raise UserError(f"there is no file {row.path} in {', '.join(index.roots)}.{hint}")

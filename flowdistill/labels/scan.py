@@ -6,13 +6,13 @@ import statistics
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Literal
+from typing import Literal, NamedTuple
 
 from flowdistill.frames.durations import probe_duration
 from flowdistill.labels import boris
 from flowdistill.labels.formats import TABLE_SUFFIXES, read_rows
 from flowdistill.labels.listing import listed_video
-from flowdistill.labels.paths import VideoIndex, label_folders
+from flowdistill.labels.paths import VideoIndex, is_below, label_folders
 from flowdistill.labels.source import LABEL_FILES, LabelSource
 from flowdistill.labels.timed_tables import EXPORT_COLUMN, video_beside
 from flowdistill.runs.dataset import FitDataset, Whereabouts
@@ -47,6 +47,14 @@ _NUM_PROBED = 5
 # The duration that a point event counts as when the window is chosen.
 _POINT_SECONDS = 1.0
 _LABEL_SUFFIXES = (".csv", ".tsv", ".eaf", ".boris", ".json", ".xlsx")
+
+
+class _LabelFile(NamedTuple):
+    """How a label file is read on its own: as events or as clips, and with the videos of which folders."""
+
+    path: Path
+    has_events: bool
+    roots: list[str]
 
 
 @dataclass(frozen=True)
@@ -110,7 +118,7 @@ def _warn_of_unmoved_videos(scan: DatasetScan) -> None:
     index = VideoIndex([], is_relocated=True, bases=label_folders(scan.dataset))
     files = [recording.file for recording in scan.recordings]
     if not files:
-        files = list(filter(None, (index.as_written(video.names[0]) for video in scan.videos)))
+        files = list(filter(None, (video.path or index.as_written(video.names[0]) for video in scan.videos)))
     for file in files:
         if not as_path(file).is_relative_to(scan.dataset.videos[0]):
             scan.notes.warn(
@@ -297,14 +305,23 @@ def _with_folders_of(recordings: Sequence[Recording], roots: Sequence[str]) -> l
     return roots
 
 
-def _scan_files(files: Mapping[str, Path], roots: list[str], options: _Options, events: bool) -> DatasetScan:
+def _with_files(dataset: FitDataset, further: Sequence[_LabelFile]) -> FitDataset:
+    """Add further label files to a dataset. Each of them keeps its own folders of videos."""
+    roots = {file.path.as_posix(): file.roots for file in further}
+    if not roots:
+        return dataset
+    return dataset.model_copy(update={"more_labels": list(roots), "label_roots": {"": dataset.videos} | roots})
+
+
+def _scan_files(
+    files: Mapping[str, Path], roots: list[str], further: Sequence[_LabelFile], options: _Options, events: bool
+) -> DatasetScan:
     """Read label files as clips or, if ``events`` is set, as recordings. For recordings, also choose the window."""
     annotations: dict[str, str | None] = {key: str(path) for key, path in files.items()}
     first = next(iter(annotations.values()), roots[0])
     dataset = FitDataset(
         format="events" if events else "table",
         annotations=annotations,
-        more_labels=[path.as_posix() for path in options.more_labels if path not in files.values()],
         whereabouts=options.whereabouts,
         videos=roots,
         is_relocated=options.videos is not None,
@@ -315,6 +332,7 @@ def _scan_files(files: Mapping[str, Path], roots: list[str], options: _Options, 
         codings=str(options.codings) if events and options.codings else None,
         window=1 if events else None,
     )
+    dataset = _with_files(dataset, [file for file in further if file.path not in files.values()])
     scan = read_dataset(dataset, options.source)
     if not scan.videos:
         raise UserError(" ".join([f"{first} contains neither clips nor events.", *scan.notes.messages()]))
@@ -346,23 +364,48 @@ def _has_events(path: Path, options: _Options) -> bool:
     return options.kind != "clips" and any(table.parse(lambda row: any(map(row.get, TIME_ROLES))))
 
 
-def _more_have_events(options: _Options) -> bool:
-    return options.kind != "clips" and any(_has_events(path, options) for path in options.more_labels)
-
-
-def _scan_file(path: Path, options: _Options) -> DatasetScan:
+def _inspect(path: Path, options: _Options) -> _LabelFile:
+    """Determine how a label file is read on its own."""
     has_events = _has_events(path, options)
     if has_events:
         rows = read_rows(path, options.columns, LabelNotes(), ClassMap(options.classes))
-        names = [row.path for row in rows]
+        # An export that joins a study identifies its videos by checksum. Its paths may lead into the sender's copy.
+        is_added = path in options.more_labels
+        names = [row.path for row in rows if not (is_added and row.export and row.export.checksum)]
         if any(row.is_event and not row.span for row in rows):
             # Label Studio can label whole videos too.
             has_events = options.kind != "clips" and any(row.span for row in rows)
     else:
         names = options.open_table(path).paths()
-    roots = [options.videos] if options.videos else _roots(path, names)
-    has_events = has_events or _more_have_events(options)
-    return _scan_files({"train": path}, roots, options, has_events)
+    return _LabelFile(path, has_events, [options.videos] if options.videos else _roots(path, names))
+
+
+def _inspect_with_folder(path: Path, folder: Path, index: VideoIndex, options: _Options) -> _LabelFile:
+    """Inspect a file that is read together with a folder. In a subfolder without videos, it describes that folder."""
+    file = _inspect(path, options)
+    is_inside = all(is_below(root, [str(folder)]) for root in file.roots)
+    if is_inside and not any(is_below(video, file.roots) for video in [*index.files(), *index.relocation.moved]):
+        return file._replace(roots=index.roots)
+    return file
+
+
+def _any_events(files: Sequence[_LabelFile], options: _Options) -> bool:
+    """Return whether label files describe recordings, and raise ``UserError`` if others among them label clips."""
+    timed = [file.path for file in files if file.has_events]
+    for path in [file.path for file in files if timed and not file.has_events]:
+        if path.suffix.lower() not in TABLE_SUFFIXES or any(
+            options.open_table(path).parse(lambda row: row.get("label"))
+        ):
+            raise UserError(
+                f"{timed[0]} holds events with times, but {path} labels whole clips. Fit them in separate runs, or "
+                "pass `--kind clips` if both are tables of clips."
+            )
+    return bool(timed)
+
+
+def _scan_file(path: Path, options: _Options) -> DatasetScan:
+    files = [_inspect(file, options) for file in [path, *options.more_labels]]
+    return _scan_files({"train": path}, files[0].roots, files[1:], options, _any_events(files, options))
 
 
 def typical_seconds(files: Sequence[str]) -> float:
@@ -376,17 +419,20 @@ def _scan_folder(folder: Path, options: _Options) -> DatasetScan:
     index = VideoIndex(roots, is_relocated=options.videos is not None, moved=options.whereabouts.paths)
     if not index.num_files:
         raise UserError(f"{roots[0]} contains no videos. Supported suffixes: {' '.join(sorted(VIDEO_SUFFIXES))}.")
+    further = [_inspect_with_folder(path, folder, index, options) for path in options.more_labels]
     tables = _find_lists(folder, index, options)
     if tables:
         has_events = any(_has_events(table, options) for table in tables.values())
-        return _scan_files(tables, roots, options, has_events)
+        lists = [_LabelFile(table, has_events, roots) for table in tables.values()]
+        return _scan_files(tables, roots, further, options, _any_events([*lists, *further], options))
 
     others = [path for path in label_files(folder) if path not in options.more_labels]
     if options.kind != "clips":
-        options = replace(options, more_labels=[*filter(boris.is_hand_coded_project, others), *options.more_labels])
-    files = [path for path in others if _annotates_one_video(path, index, options)]
-    if files or _more_have_events(options):
-        return _scan_files({path.relative_to(folder).as_posix(): path for path in files}, roots, options, events=True)
+        projects = filter(boris.is_hand_coded_project, others)
+        further = [*(_inspect_with_folder(path, folder, index, options) for path in projects), *further]
+    files = {path.relative_to(folder).as_posix(): path for path in others if _annotates_one_video(path, index, options)}
+    if _any_events([*(_LabelFile(path, True, roots) for path in files.values()), *further], options):
+        return _scan_files(files, roots, further, options, events=True)
     if options.columns or options.classes:
         raise UserError(
             f"{'--columns' if options.columns else '--classes'}: no table in {folder} has these columns. Pass the "
@@ -398,16 +444,16 @@ def _scan_folder(folder: Path, options: _Options) -> DatasetScan:
     children = subfolders(folder)
     if len(children) == 1 and not any(class_videos(folder)) and any(class_videos(children[0])):
         roots = [str(children[0])]
-    more_labels = [path.as_posix() for path in options.more_labels if options.kind != "recordings"]
-    scan = read_dataset(
-        FitDataset(format="folder", videos=roots, more_labels=more_labels, whereabouts=options.whereabouts)
-    )
+    dataset = FitDataset(format="folder", videos=roots, whereabouts=options.whereabouts)
+    if further and options.kind != "recordings":
+        dataset = _with_files(dataset, further).model_copy(update={"is_relocated": options.videos is not None})
+    scan = read_dataset(dataset)
 
     are_recordings = options.kind == "recordings"
     # A single subfolder, such as videos/, is not a class.
     if options.kind is None and len(scan.classes) < 2:
         are_recordings = bool(options.regions) or typical_seconds(index.files()) >= MIN_RECORDING_SECONDS
-    return _scan_files({}, roots, options, events=True) if are_recordings else scan
+    return _scan_files({}, roots, further, options, events=True) if are_recordings else scan
 
 
 def scan_dataset(
@@ -444,14 +490,12 @@ def scan_dataset(
     """
     # Links are not resolved, because the paths in a CSV may go through them.
     path = as_path(os.path.normpath(as_path(path).absolute()))
-    if not path.exists():
-        raise UserError(f"{path}: there is no such folder or file.")
+    for file in [path, *more_labels]:
+        if not file.exists():
+            raise UserError(f"{file}: there is no such folder or file.")
     for file in more_labels:
         if not file.is_file():
-            raise UserError(
-                f"{file} is not a label file. Only the first argument can be a folder. To drop the label files that "
-                "were added to a run, pass `--reset more_labels`."
-            )
+            raise UserError(f"{file} is not a label file. Only the first argument can be a folder.")
     for file in [path, *more_labels] if more_labels else ():
         if file.is_file() and _subset_in_name(file) in ("validation", TEST):
             raise UserError(

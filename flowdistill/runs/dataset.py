@@ -1,6 +1,6 @@
 """Describe where the labels and videos of a run are, and how they are read."""
 
-from typing import Self
+from typing import Any, Self
 
 from pydantic import Field, field_validator, model_validator
 
@@ -8,6 +8,7 @@ from flowdistill.temporal.events import VideoFile
 from pipeline_lib.config.base import PathText, Section
 from pipeline_lib.config.data import DatasetConfig, one_of
 from pipeline_lib.config.registry import FORMATS, Format
+from pipeline_lib.utils.errors import first_few
 
 EVENTS_FORMAT = "events"
 """The format of recordings with time-stamped labels. Clips have the workflow's formats ``table`` and ``folder``."""
@@ -42,6 +43,8 @@ class FitDataset(DatasetConfig):
 
     more_labels: list[str] = []
     """Further label files, such as those of other coders. Each is read on its own, and they must agree."""
+    label_roots: dict[str, list[str]] = {}
+    """The folders of videos that each of the ``sources`` has on its own, if there are several sources."""
     whereabouts: Whereabouts = Whereabouts()
     """The videos that are no longer where the labels say."""
     is_relocated: bool = False
@@ -82,6 +85,22 @@ class FitDataset(DatasetConfig):
     def label_files(self) -> list[str]:
         """The paths of all label files."""
         return [*filter(None, self.annotations.values()), *self.more_labels]
+
+    def sources(self) -> dict[str, Self]:
+        """Describe the ``annotations``, under the key "", and each further label file as a dataset of its own."""
+        sources = {}
+        for file in ["", *self.more_labels]:
+            changes: dict[str, Any] = {"more_labels": [], "label_roots": {}}
+            changes["videos"] = self.label_roots.get(file, self.videos)
+            if file:
+                changes |= {"annotations": {"train": file}, "format": EVENTS_FORMAT if self.window else "table"}
+            sources[file] = self.model_copy(update=changes)
+        return sources
+
+    @property
+    def source_name(self) -> str:
+        """The label files, or else the folder of videos, for messages."""
+        return first_few(self.label_files or self.videos[:1], 3)
 
     @property
     def format_entry(self) -> Format:

@@ -168,22 +168,53 @@ def stored_options(run: Path) -> FitOptions:
     return FitOptions.parse(read_yaml(config), f"{config}: ")
 
 
-def find_base(run: Path, last: LastFit) -> Path:
+def find_base(run: Path) -> Path:
     """Return the ``base_folder`` of a run, judging by all the files that its options and its last fit name."""
-    if last.folder in ("", run.as_posix()):
+    last = LastFit.read(run)
+    if last.folder in ("", run.as_posix()) or not RunLayout(run).config().is_file():
         return run
-    paths = stored_options(run).paths if RunLayout(run).config().is_file() else []
-    return base_folder(run, Path(last.folder), [*paths, *last.label_files, *last.files])
+    options = stored_options(run)
+    try:
+        return base_folder(run, Path(last.folder), [*options.paths, *last.label_files, *last.files])
+    except AmbiguousMoveError as error:
+        commands = []
+        for base in (Path(last.folder), run):
+            chosen = options.map_paths(resolver(run, None, base))
+            videos = ["--videos", chosen.videos] if chosen.videos else []
+            words = ["flowdistill", "fit", chosen.labels, *chosen.more_labels, *videos, "-o", str(run)]
+            commands.append(f"`{shell_command(words)}`")
+        raise AmbiguousMoveError(f"{error} Name the files again, with {' or '.join(commands)}.") from None
+
+
+def rebase(run: Path, base: Path) -> None:
+    """Store the paths of a moved run, which start at ``base``, relative to its present folder."""
+    last = LastFit.read(run)
+    if last.folder in ("", run.as_posix()):
+        return
+    resolve = resolver(run, Path(last.folder), base)
+
+    def convert(path: str) -> str:
+        return stored_path(resolve(path), run)
+
+    write_options(run, stored_options(run).map_paths(resolve))
+    LastFit(
+        folder=run.as_posix(),
+        window=last.window,
+        label_files=list(map(convert, last.label_files)),
+        files={convert(path): video for path, video in last.files.items()},
+        moved={convert(old): convert(new) for old, new in last.moved.items()},
+    ).write(run)
 
 
 def path_resolver(run: Path) -> Callable[[str], str]:
     """Return a function that makes a run's stored paths absolute, whether or not the files were moved with the run."""
     base = run = Path(absolute_path(run))
-    last = LastFit.read(run)
-    # Only the commands that read the labels have to stop. The model is usable wherever it is.
-    with suppress(AmbiguousMoveError):
-        base = find_base(run, last)
-    return resolver(run, Path(last.folder or run), base)
+    former = Path(LastFit.read(run).folder or run)
+    if former != run:
+        # Only the commands that read the labels have to stop. The model is usable wherever it is.
+        with suppress(AmbiguousMoveError):
+            base = find_base(run)
+    return resolver(run, former, base)
 
 
 def refuse_edit_log(run: Path) -> None:

@@ -169,7 +169,7 @@ class VideoHistory:
     def _nearby_files(self) -> dict[str, str]:
         """Return the checksum of each video in the local folders of the run's labels and videos."""
         if self._nearby is None:
-            files = filter(None, [*self._known, self._options.sheet])
+            files = filter(None, [*self._known, self._options.sheet, *self._options.more_labels])
             folders = {self._root, *(as_path(file).parent for file in files)}
             roots = [folder for folder in folders if not is_remote(folder) and folders.isdisjoint(folder.parents)]
             self._nearby = checksums(FileIndex(sorted(str(root) for root in roots if root.is_dir())).files())

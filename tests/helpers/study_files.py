@@ -77,10 +77,11 @@ def refit(
     run: Path | str = "run",
     accept: Sequence[str] = (),
     archive: Sequence[str] = (),
+    reset: Sequence[str] = (),
     **options: object,
 ) -> FitSpec:
     """Run the steps of a successful `fit`, except for feature extraction and training."""
-    with PendingSources(Path(absolute_path(run)), labels or run, options, (), False, StudyExtension()) as sources:
+    with PendingSources(Path(absolute_path(run)), labels or run, options, reset, False, StudyExtension()) as sources:
         if accept or archive:
             sources.decide(accept, archive, 1)
         return sources.commit(RunState(spec=sources.check(1)))

@@ -1,5 +1,7 @@
 """Test that the label files of several coders are read together, or refused if they disagree."""
 
+import re
+import shlex
 import shutil
 from pathlib import Path
 
@@ -201,3 +203,106 @@ def test_the_labels_of_an_added_file_stay_readable_while_its_video_awaits_a_deci
 
     write_recording("videos/b.mp4", seed)
     assert Session(Path("run")).merged_labels() == before
+
+
+def follow(error: pytest.ExceptionInfo[UserError], choice: int = 0) -> list[str]:
+    """Run one of the commands that an error suggests, without training, and return the run's label files."""
+    words = shlex.split(re.findall(r"`flowdistill fit (.*?)`", str(error.value))[choice])
+    first, *others = words[: words.index("-o")]
+    run, *reset = words[words.index("-o") + 1 :]
+    return refit(first, run, reset=reset[1:], more_labels=others).dataset.label_files
+
+
+@pytest.mark.parametrize("lost", ["a", "b"])
+def test_a_copy_that_lacks_a_label_file_stops_and_its_remedy_keeps_the_other_files(lost: str) -> None:
+    first, *others = (write_labels(Path(f"{name}.csv"), {f"videos/{name}.mp4": WALK}) for name in "abc")
+    refit(first, more_labels=others)
+    copy = shutil.copytree(Path.cwd(), Path.cwd().with_name("copy"))
+    (copy / f"{lost}.csv").unlink()
+    (copy / f"videos/{lost}.mp4").unlink()
+
+    with pytest.raises(UserError, match=f"copy/{lost}.csv"):
+        coded_bouts(copy / "run")
+    with pytest.raises(UserError, match=f"copy/{lost}.csv") as error:
+        refit(run=copy / "run")
+    assert follow(error) == [str(copy / f"{name}.csv") for name in "abc" if name != lost]
+
+
+@pytest.mark.parametrize(("choice", "bouts"), [(0, WALK), (1, LATER)])
+def test_a_run_that_is_moved_next_to_other_labels_asks_which_are_meant(choice: int, bouts: list) -> None:
+    refit(write_labels(Path("labels.csv"), {"videos/a.mp4": WALK}))
+    write_recording("../other/videos/a.mp4", 0)
+    write_labels(Path("../other/labels.csv"), {"videos/a.mp4": LATER})
+    run = Path("run").rename("../other/run")
+
+    with pytest.raises(UserError):
+        coded_bouts(run)
+    with pytest.raises(UserError) as error:
+        refit(run=run)
+    follow(error, choice)
+    assert coded_bouts(run) == {"a": bouts}
+
+
+@pytest.mark.parametrize(
+    ("suffix", "coders"), [(".boris", ()), (".csv", ()), (".csv", ("Ann", "Ann")), (".csv", ("Ann", "Ben"))]
+)
+def test_one_file_per_behavior_keeps_all_labels(suffix: str, coders: tuple[str, ...]) -> None:
+    rear = [("rear", 2, 6)]
+    first = write_labels(Path(f"walk{suffix}"), {"videos/a.mp4": WALK, "videos/b.mp4": LATER})
+    second = write_labels(Path(f"rear{suffix}"), {"videos/a.mp4": rear})
+    for file, coder in zip([first, second], coders, strict=False):
+        pd.read_csv(file).assign(coder=coder).to_csv(file, index=False)
+
+    scan = scan_dataset(first, more_labels=[second.absolute()])
+    assert [[event[:3] for event in one.events] for one in scan.recordings] == [WALK + rear, LATER]
+    assert [one.unscored for one in scan.recordings] == [{}, {"rear": [(0, 12)]}]
+    assert "rear in videos/b.mp4" in str(scan.notes.warnings) and "in videos/a.mp4" not in str(scan.notes.warnings)
+
+
+def test_the_file_of_one_behavior_can_state_that_it_never_occurs_in_a_video() -> None:
+    first = write_labels(Path("walk.csv"), {"videos/a.mp4": WALK, "videos/b.mp4": LATER})
+    Path("rear.csv").write_text("path,label,start,end\nvideos/a.mp4,rear,4,6\nvideos/b.mp4,,,\n")
+    _, recording = scan_dataset(first, more_labels=[Path("rear.csv").absolute()]).recordings
+    assert ([event[:3] for event in recording.events], recording.unscored) == (LATER, {})
+
+
+@pytest.mark.parametrize("table", ["path,label\n{},x", "path,label,start,end\n{},x,1,3"])
+def test_a_file_without_videos_does_not_borrow_those_of_another_file(table: str) -> None:
+    Path("videos/ann.csv").write_text(table.format("a.mp4"))
+    Path("inbox").mkdir()
+    Path("inbox/ben.csv").write_text(table.format("C:/day2/b.mp4"))
+    with pytest.raises(UserError, match=r"ben\.csv.*--videos"):
+        refit("videos/ann.csv", more_labels=["inbox/ben.csv"])
+    assert len(refit("videos/ann.csv", more_labels=["inbox/ben.csv"], videos="videos").footage) == 2
+
+
+@pytest.mark.parametrize(("folder", "path"), [("videos", "C:/Desktop/a.mp4"), ("projects", "C:/videos/a.mp4")])
+def test_the_projects_in_a_folder_find_their_own_videos(folder: str, path: str) -> None:
+    write_recording("a.mp4", 7)
+    Path(folder).mkdir(exist_ok=True)
+    write_labels(Path(folder, "study.boris"), {path: WALK})
+    assert [one.name for one in scan_dataset(Path()).recordings if one.events] == ["videos/a.mp4"]
+
+
+def test_a_path_does_not_follow_a_moved_namesake_in_a_subfolder() -> None:
+    write_recording("a.mp4", 7)
+    write_labels(Path("ann.csv"), {"C:/videos/a.mp4": WALK})
+    refit("ann.csv", more_labels=[write_labels(Path("ben.csv"), {"a.mp4": LATER})])
+    Path("a.mp4").rename("x.mp4")
+    refit()
+    assert coded_bouts("run") == {"a": WALK, "x": LATER}
+
+
+@pytest.mark.parametrize("files", [("clips.csv", "events.csv"), ("events.csv", "clips.csv")])
+def test_labeled_clips_do_not_become_background_beside_events(files: tuple[str, str]) -> None:
+    Path("clips.csv").write_text("path,label\nvideos/b.mp4,walk\n")
+    write_labels(Path("events.csv"), {"videos/a.mp4": WALK})
+    with pytest.raises(UserError, match=r"events\.csv.*clips\.csv"):
+        refit(files[0], more_labels=files[1:])
+
+
+def test_a_clip_keeps_the_subset_and_the_group_that_any_table_gives_it() -> None:
+    Path("ann.csv").write_text("path,label\nvideos/a.mp4,x\n")
+    Path("videos/ben.csv").write_text("path,label,subset,group\na.mp4,x,test,rat\n")
+    [clip] = scan_dataset(Path("ann.csv"), more_labels=[Path("videos/ben.csv").absolute()]).videos
+    assert (clip.subsets, clip.group) == (("test",), "rat")

@@ -137,6 +137,7 @@ class Project(RuleBasedStateMachine):
         self.trial_start = 0.0
         self.has_two_trials = False
         self.joins_files = False
+        self.has_two_tables = False
         self.event_seconds = 2.0
         self.options: dict[str, Any] = {"backbone": "none"}
         self.unsaved_options: dict[str, Any] = {"backbone": "none", "plugins": self.folder / "tint.py"}
@@ -182,7 +183,13 @@ class Project(RuleBasedStateMachine):
 
     def write_sources(self, folder: Path, plugin: str = "tint") -> None:
         paths = [f"videos/{name}" for name in self.videos]
-        self.table(paths).to_csv(folder / "labels.csv", index=False)
+        table = self.table(paths)
+        # A fresh run always reads a single table. The first two videos stay together, since they may be joined.
+        if self.has_two_tables and folder == self.folder:
+            rest = table[2:] if len(table) > 2 else table
+            rest.to_csv(folder / "more.csv", index=False)
+            table = table[:2]
+        table.to_csv(folder / "labels.csv", index=False)
         if self.has_sheet:
             trials = pd.DataFrame(self.trials(), columns=["file", "start", "end"])
             trials["file"] = ["|".join(f"videos/{name}" for name in names) for names in trials["file"]]
@@ -219,6 +226,8 @@ class Project(RuleBasedStateMachine):
         if self.uses_dataframe:
             paths = [self.video_folder / video.file for video in self.videos.values()]
             return fit(self.table(paths), self.run, cores=1, **options)
+        if self.has_two_tables:
+            return fit([self.run, self.folder / "more.csv"], cores=1, **options)
         if self.run.exists():
             return fit(self.run, cores=1, **options)
         return fit(self.folder / "labels.csv", self.run, cores=1, **options)
@@ -351,6 +360,11 @@ class Project(RuleBasedStateMachine):
     @rule(index=INDICES, group=st.sampled_from(["a", "z"]))
     def change_group(self, index: int, group: str) -> None:
         self.videos[self.pick(index)] = replace(self.videos[self.pick(index)], group=group)
+
+    @precondition(lambda self: not self.uses_dataframe and not self.has_two_tables)
+    @rule()
+    def divide_table(self) -> None:
+        self.has_two_tables = True
 
     @rule(folds=st.sampled_from([2, 3, None]))
     def change_folds(self, folds: int | None) -> None:
@@ -612,6 +626,18 @@ def test_joined_files_trials_and_coders_survive_a_move(project: Project) -> None
     project.review(0, "gray")
     project.move_project(copy=True)
     project.move_videos(rename=True)
+    project.check()
+    assert not project.result.needs
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", ["clips", "recordings"])
+def test_two_tables_give_the_same_model_as_one(project: Project, kind: str) -> None:
+    project.start(kind)
+    project.divide_table()
+    project.refit()
+    project.move_project(copy=True)
+    project.move_videos(rename=False)
     project.check()
     assert not project.result.needs
 

@@ -178,19 +178,27 @@ def with_first_coder(labeled: Iterable[tuple[Recording, Sequence[Row]]], rows: I
     return selected
 
 
-def warn_of_divided_classes(recordings: Sequence[Recording], notes: LabelNotes) -> None:
-    """Warn if a recording's first coder never uses a class that another coder has marked in that recording."""
+def warn_of_unused_classes(recordings: Sequence[Recording], notes: LabelNotes) -> None:
+    """Warn if nobody has scored a class at some time, or if a coder who never uses it overrules one who does."""
     classes: dict[str, set[str]] = defaultdict(set)
     for recording in recordings:
         for coder, coding in recording.codings.items():
             classes[coder].update(event.label for event in coding.events)
+            for label, spans in coding.unscored.items():
+                known = [span for other in recording.codings.values() for span in known_spans(other, label)]
+                if subtract_spans(spans, known):
+                    notes.warn(
+                        "Some classes were not scored everywhere (no column or tier, -1, or no row in the file for "
+                        "that class): {}. There they count as unknown, not as absent.",
+                        f"{label} in {recording.title}",
+                    )
 
     for recording in recordings:
         marked = {event.label for coding in recording.codings.values() for event in coding.events}
-        for label in sorted(marked - classes[recording.coder]):
+        for label in sorted(one for one in marked - classes[recording.coder] if known_spans(recording.coding, one)):
             notes.warn(
                 "Only one coder's labels are used at each time, and the first coder never marked some classes: "
-                "{}. If the coders divided the classes between them, give their rows the same coder.",
+                "{}. If the coders divided the classes between them, put their rows in one file, with the same coder.",
                 f"{label} in {recording.title}",
             )
 
@@ -213,7 +221,8 @@ def _split_off_isolated(coding: Coding) -> tuple[Coding, Coding]:
     )
 
 
-def _known(coding: Coding, label: str) -> list[Span]:
+def known_spans(coding: Coding, label: str) -> list[Span]:
+    """Return the time in which a class is known to be present or absent."""
     scored = subtract_spans(coding.annotated, coding.unscored.get(label, []))
     return merge_spans([*scored, *(span for span in class_spans(coding.events, label) if span.start < span.end)])
 
@@ -242,8 +251,8 @@ def fill_coding(first: Coding, second: Coding, classes: Iterable[str]) -> Coding
     """Complete a coding with a second one, which applies to each class only where the first leaves it unknown."""
     filled = Coding(annotated=merge_spans([*first.annotated, *second.annotated]))
     for label in classes:
-        known = _known(first, label)
-        own = _known(second, label)
+        known = known_spans(first, label)
+        own = known_spans(second, label)
         gaps = subtract_spans(own, known)
         coded = class_spans(first.events, label)
         bouts = list(coded)
@@ -327,8 +336,10 @@ def overruled_coders(recording: Recording) -> list[str]:
     for coder, coding in recording.codings.items():
         if coder == recording.coder:
             continue
-        repeated = intersect_spans(_finished(coding), recording.codings[recording.coder].annotated)
+        first = recording.codings[recording.coder]
+        repeated = intersect_spans(_finished(coding), first.annotated)
+        is_divided = bool(coding.events) and not any(known_spans(first, event.label) for event in coding.events)
         has_unused_bout = not all(_touches(event, recording.events) for event in coding.events)
-        if has_unused_bout or total_seconds(repeated) > _MAX_HANDOVER_SECONDS:
+        if has_unused_bout or (total_seconds(repeated) > _MAX_HANDOVER_SECONDS and not is_divided):
             overruled.append(coder)
     return overruled

@@ -3,49 +3,40 @@
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
-from pathlib import Path
+from itertools import chain, combinations
 
 from flowdistill.labels.paths import VideoIndex, checksums, shared_tail
 from flowdistill.runs.dataset import Whereabouts
 from flowdistill.study.codings.marks import Marks
 from flowdistill.study.codings.recordings import describe_difference
-from flowdistill.study.label_files.coders import fill_coding
+from flowdistill.study.label_files.coders import fill_coding, known_spans
 from flowdistill.temporal.events import Coding, Recording, Row, intersect_spans
 from flowdistill.temporal.regions import Region, pair_regions
 from pipeline_lib.datasets.schema import UNLABELED
 from pipeline_lib.utils.errors import UserError
-from pipeline_lib.utils.paths import absolute_path
-from pipeline_lib.utils.storage import is_remote
 
 
 def with_local_paths(
-    rows: Sequence[Row], source: str, index: VideoIndex, in_use: Collection[str], whereabouts: Whereabouts
+    rows: Sequence[Row], indexes: Sequence[VideoIndex], in_use: Collection[str], whereabouts: Whereabouts
 ) -> list[Row]:
-    """Point rows that may come from another copy of the project at the files here that have the same content.
+    """Point the rows that state a checksum at the files that have this content, wherever they are in the study.
 
     Args:
         rows: The rows of one label file.
-        source: Its path, or an empty string to look up only the rows that state a checksum.
-        index: The videos of the run.
+        indexes: The videos of each label file. The first are those of the run.
         in_use: The videos that the sheet or an earlier label file names. They are preferred to their duplicates.
         whereabouts: The replacements that the user has accepted, and the videos that are absent.
 
     Raises:
         UserError: If no video has the checksum that a labeled row states.
     """
-    beside = {}
-    if source and not is_remote(source):
-        beside = {
-            path: absolute_path(path, Path(source).parent) for path in {row.path for row in rows if not row.export}
-        }
-    as_labeled = {path: video.content for path, video in whereabouts.absent.items()}
-    contents = checksums(beside.values()) | as_labeled
-    wanted = {path: contents[file] for path, file in beside.items() if file in contents}
-    wanted |= {row.path: row.export.checksum for row in rows if row.export and row.export.checksum}
+    wanted = {row.path: row.export.checksum for row in rows if row.export and row.export.checksum}
     if not wanted:
         return list(rows)
 
-    contents |= checksums({*index.files(), *in_use, *whereabouts.moved.values()}) | as_labeled
+    in_study = {*indexes[0].files(), *in_use, *whereabouts.moved.values(), *whereabouts.absent}
+    contents = checksums(in_study.union(*(index.files() for index in indexes)))
+    contents |= {path: video.content for path, video in whereabouts.absent.items()}
     files_by_content = defaultdict(list)
     for file, content in sorted(contents.items()):
         files_by_content[content].append(file)
@@ -54,8 +45,8 @@ def with_local_paths(
 
     local_paths = {}
     for path, content in wanted.items():
-        tails = {file: shared_tail(beside.get(path, path), file) for file in files_by_content[content]}
-        ranks = {file: (tail > 0, file in in_use, tail) for file, tail in tails.items()}
+        tails = {file: shared_tail(path, file) for file in files_by_content[content]}
+        ranks = {file: (file in in_study, tail > 0, file in in_use, tail) for file, tail in tails.items()}
         local_paths[path] = max(ranks, key=ranks.__getitem__, default="")
 
     local_rows = []
@@ -65,20 +56,34 @@ def with_local_paths(
             local_rows.append(row._replace(path=file, is_located=row.path in local_paths))
         elif row.subset != UNLABELED:
             raise UserError(
-                f"{row.origin}: no video in {', '.join(index.roots)} is identical to {row.path}, which was coded. Copy "
+                f"{row.origin}: no video in {indexes[0].roots[0]} is identical to {row.path}, which was coded. Copy "
                 "that video there, pass `--videos FOLDER`, or delete its rows. If you have a converted copy with the "
                 "same times, you can also enter its path in those rows, and clear their `checksum`."
             )
     return local_rows
 
 
-def with_known_classes(sources: Mapping[str, list[Row]]) -> dict[str, list[Row]]:
-    """Keep a class that a coder has added in ``review`` from counting as absent in the other label files."""
-    rows = [row for source_rows in sources.values() for row in source_rows]
-    if len(sources) == 1 or not any(row.export for row in rows):
-        return dict(sources)
-    classes = frozenset(row.label for row in rows if row.is_event and not row.export)
-    return {name: [row._replace(ethogram=row.ethogram or classes) for row in sources[name]] for name in sources}
+def set_known_classes(sources: Mapping[str, dict[str, list[Row]]]) -> None:
+    """Keep a class from counting as absent in a table that has not scored it. The rows are keyed by source and video.
+
+    That is the case if a coder has added the class in ``review``, or if there is one file per behavior.
+    """
+    rows = {name: list(chain(*by_video.values())) for name, by_video in sources.items()}
+    default = None
+    if len(sources) > 1 and any(row.export for row in chain(*rows.values())):
+        default = frozenset(row.label for row in chain(*rows.values()) if row.is_event and not row.export)
+
+    classes, videos = {}, {}
+    for name, by_video in sources.items():
+        ethograms = {row.ethogram for row in rows[name] if row.ethogram}
+        classes[name] = frozenset(row.label for row in rows[name] if row.is_event).union(*ethograms)
+        videos[name] = {video for video in by_video if any(row.is_event for row in by_video[video])}
+
+    for name, by_video in sources.items():
+        is_divided = any(videos[name] & videos[other] and not classes[name] & classes[other] for other in sources)
+        scored = classes[name] if is_divided else default
+        for video in by_video if scored is not None else ():
+            by_video[video] = [row._replace(ethogram=row.ethogram or scored) for row in by_video[video]]
 
 
 def _describe_box(region: Region | None) -> str:
@@ -136,19 +141,22 @@ def check_boxes(
             )
 
 
-def _combine_codings(versions: Mapping[str, Coding], title: str, seconds: float, classes: Iterable[str]) -> Coding:
-    """Join one coder's codings from several files. Each two must be equal, or cover different time."""
-    earlier: dict[str, Coding] = {}
-    for source, coding in versions.items():
-        for other_source, other in earlier.items():
-            difference = describe_difference({other_source: Marks.of(other), source: Marks.of(coding)}, seconds)
-            if difference and intersect_spans(coding.annotated, other.annotated):
-                raise UserError(
-                    f"{other_source} and {source} disagree about {title}: {difference}. Remove the outdated version "
-                    "from its file, or drop the added files with `--reset more_labels`. If two people have coded it, "
-                    "name them in a column or BORIS variable called `coder`."
-                )
-        earlier[source] = coding
+def _combine_codings(versions: Mapping[str, Coding], title: str, seconds: float, classes: Sequence[str]) -> Coding:
+    """Join one coder's codings from several files. Each two must be equal, or cover different time or classes."""
+    for pair in map(dict, combinations(versions.items(), 2)):
+        first, second = pair.values()
+        shared = {label for label in classes if intersect_spans(known_spans(first, label), known_spans(second, label))}
+        marks = {}
+        for source, coding in pair.items():
+            marks[source] = Marks.of(replace(coding, events=[one for one in coding.events if one.label in shared]))
+        difference = describe_difference(marks, seconds)
+        if shared and difference:
+            raise UserError(
+                f"{' and '.join(pair)} disagree about {title}: {difference}. Remove the outdated version from its "
+                "file. If two people have coded the same classes, name them in a column or BORIS variable called "
+                "`coder`. If the files complete each other, merge them into one. To stop reading a file, remove it "
+                "from the command or from `more_labels` in the run's config.yaml."
+            )
 
     combined, *others = versions.values()
     for coding in others:

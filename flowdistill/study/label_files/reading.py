@@ -13,16 +13,16 @@ import numpy as np
 
 from flowdistill.frames.durations import END_TOLERANCE_SECONDS, probe_durations
 from flowdistill.labels.formats import read_rows
-from flowdistill.labels.paths import VideoIndex, find_file
+from flowdistill.labels.paths import VideoIndex, find_file, identical_namesakes, source_indexes
 from flowdistill.runs.dataset import FitDataset
 from flowdistill.study.label_files.coders import (
     count_empty_annotations,
     number_coders,
     rows_by_coder,
-    warn_of_divided_classes,
+    warn_of_unused_classes,
     with_first_coder,
 )
-from flowdistill.study.label_files.exchange import check_boxes, combine_files, with_known_classes, with_local_paths
+from flowdistill.study.label_files.exchange import check_boxes, combine_files, set_known_classes, with_local_paths
 from flowdistill.study.label_files.pieces import join_rows
 from flowdistill.study.label_files.subjects import assign_subjects
 from flowdistill.study.sheet import NOT_IN_SHEET, Entry, entry_warnings, read_sheet, real_path, sheet_entries
@@ -37,7 +37,7 @@ from pipeline_lib.datasets.reserved_labels import ACCEPTED, ANNOTATED, ASSISTED,
 from pipeline_lib.datasets.schema import UNLABELED, LabelNotes
 from pipeline_lib.datasets.table_paths import path_parts
 from pipeline_lib.datasets.times import UNITS_HINT
-from pipeline_lib.utils.errors import UserError, first_few
+from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.storage import StorageError, as_path, is_remote, local_copy
 from pipeline_lib.video.content import printable
 from pipeline_lib.video.probe import READING_OPTIONS, Probe
@@ -234,24 +234,17 @@ def _warn_of_tails(labeled: Iterable[tuple[Recording, Sequence[Row]]], notes: La
             notes.warn(message, f"no event after {spans[-1].end:.0f} s {place}")
 
 
-def _set_unscored(recording: Recording, rows: Sequence[Row], ethogram: set[str], notes: LabelNotes) -> None:
+def _set_unscored(recording: Recording, rows: Sequence[Row], ethogram: set[str]) -> None:
     """Mark a class as unknown where a row says so, and everywhere if the label file has no column for it."""
     spans = defaultdict(list)
     for row in rows:
         if row.span and row.label.startswith(UNSCORED):
             spans[row.label.removeprefix(UNSCORED)].append(row.span)
-    ethograms = {row.ethogram for row in rows if row.span}
+    ethograms = {row.ethogram for row in rows if row.span} or {row.ethogram for row in rows}
     if ethograms and None not in ethograms:
         for label in ethogram.difference(*filter(None, ethograms)):
             spans[label] += recording.annotated
-
-    for label in sorted(spans):
-        recording.unscored[label] = merge_spans(spans[label])
-        notes.warn(
-            "Some classes were not scored everywhere (no column or tier, or -1): {}. There they count as unknown, not "
-            "as absent.",
-            f"{label} in {recording.title}",
-        )
+    recording.unscored.update({label: merge_spans(spans[label]) for label in sorted(spans)})
 
 
 def _exported_classes(rows: Iterable[Row]) -> set[str]:
@@ -290,7 +283,7 @@ def _set_labels(recording: Recording, rows: Sequence[Row], ethogram: set[str], n
 
     _set_events(recording, rows, notes)
     if recording.annotated:
-        _set_unscored(recording, rows, ethogram, notes)
+        _set_unscored(recording, rows, ethogram)
 
 
 def _whole_frame_rows(rows: list[Row]) -> list[Row]:
@@ -517,22 +510,20 @@ def _unify_spellings(rows: Sequence[Row]) -> list[Row]:
 
 
 def _read_annotations(dataset: FitDataset, notes: LabelNotes) -> dict[str, list[Row]]:
-    """Read the rows of the ``annotations``, under the key "", and those of each further label file, under its path."""
+    """Read the rows of each of the dataset's ``sources``."""
     classes = ClassMap(dataset.classes)
-    rows = []
-    paths = annotation_paths(dataset)
-    for key, path in paths.items():
-        subset = "" if list(paths) == ["train"] else SUBSET_ALIASES.get(key.partition("/")[0].lower(), "")
-        for row in read_rows(path, dataset.columns, notes, classes):
-            annotation = f"{key} {row.annotation}".strip() if len(paths) > 1 else row.annotation
-            rows.append(row._replace(subset=row.subset or subset, annotation=annotation))
-    sources = {"": rows}
-    for file in dataset.more_labels:
-        sources[file] = read_rows(as_path(file), dataset.columns, notes, classes)
+    sources: dict[str, list[Row]] = {name: [] for name in dataset.sources()}
+    for name, source in dataset.sources().items():
+        paths = annotation_paths(source)
+        for key, path in paths.items():
+            subset = "" if list(paths) == ["train"] else SUBSET_ALIASES.get(key.partition("/")[0].lower(), "")
+            for row in read_rows(path, dataset.columns, notes, classes):
+                annotation = f"{key} {row.annotation}".strip() if len(paths) > 1 else row.annotation
+                sources[name].append(row._replace(subset=row.subset or subset, annotation=annotation))
 
     all_rows = _unify_spellings([row for source_rows in sources.values() for row in source_rows])
     renamed = iter(_rename_classes(all_rows, classes, notes))
-    return with_known_classes({file: list(islice(renamed, len(sources[file]))) for file in sources})
+    return {name: list(islice(renamed, len(rows))) for name, rows in sources.items()}
 
 
 def _rename_classes(rows: list[Row], classes: ClassMap, notes: LabelNotes) -> list[Row]:
@@ -600,7 +591,7 @@ def _match_videos(
     dataset: FitDataset,
     sources: Mapping[str, list[Row]],
     entries: Sequence[Entry],
-    index: VideoIndex,
+    indexes: Mapping[str, VideoIndex],
     notes: LabelNotes,
     problems: list[str],
 ) -> dict[str, dict[str, list[Row]]]:
@@ -608,14 +599,17 @@ def _match_videos(
     # Labels may refer to a sequence of files by its name in the sheet. Their times are then relative to the first file.
     first_files = {alias: entry.observation.files[0] for entry in entries for alias in entry.aliases}
     spellings = {real_path(file): file for entry in entries for file in entry.observation.files}
-    first_name = first_few(list(filter(None, dataset.annotations.values())), 3)
 
     matched = {}
-    for source, rows in sources.items():
-        rows = [row._replace(path=first_files.get(row.path.rstrip("/"), row.path)) for row in rows]
-        rows = with_local_paths(rows, source, index, set(spellings.values()), dataset.whereabouts)
-        by_file = count_empty_annotations(_rows_by_file(rows, index, notes, problems), notes)
-        matched[source or first_name] = {spellings.setdefault(real_path(file), file): by_file[file] for file in by_file}
+    for name, source in dataset.sources().items():
+        in_use = set(spellings.values())
+        rows = [row._replace(path=first_files.get(row.path.rstrip("/"), row.path)) for row in sources[name]]
+        rows = with_local_paths(rows, list(indexes.values()), in_use, dataset.whereabouts)
+        by_file = count_empty_annotations(_rows_by_file(rows, indexes[name], notes, problems), notes)
+        originals = identical_namesakes(by_file, in_use) if dataset.more_labels else {}
+        files = [originals.get(file) or spellings.setdefault(real_path(file), file) for file in by_file]
+        matched[source.source_name] = dict(zip(files, by_file.values(), strict=True))
+    set_known_classes(matched)
     return matched
 
 
@@ -644,7 +638,8 @@ def read_label_files(dataset: FitDataset, notes: LabelNotes | None = None) -> li
         UserError: If a video is missing, an event lies outside its video, or a row of the sheet is invalid.
     """
     notes = notes or LabelNotes()
-    index = VideoIndex.of(dataset)
+    indexes = source_indexes(dataset)
+    index = indexes[""]
     sources = _read_annotations(dataset, notes)
     if not dataset.annotations:
         sources[""] = _folder_rows(dataset, index, notes)
@@ -653,7 +648,7 @@ def read_label_files(dataset: FitDataset, notes: LabelNotes | None = None) -> li
 
     problems: list[str] = []
     regions, entries = _read_study(dataset, index, notes)
-    matched = _match_videos(dataset, sources, entries, index, notes, problems)
+    matched = _match_videos(dataset, sources, entries, indexes, notes, problems)
     rows_by_file: dict[str, list[Row]] = defaultdict(list)
     for file, file_rows in chain.from_iterable(by_file.items() for by_file in matched.values()):
         rows_by_file[file] += file_rows
@@ -690,7 +685,7 @@ def read_label_files(dataset: FitDataset, notes: LabelNotes | None = None) -> li
     _warn_of_tails(labeled, notes)
     with_subjects = zip(assign_subjects(labeled, notes), (own_rows for _, own_rows in labeled), strict=True)
     listed = with_first_coder(with_subjects, rows)
-    warn_of_divided_classes(listed, notes)
+    warn_of_unused_classes(listed, notes)
     _warn_of_split_subjects(listed, notes)
     for by_file in matched.values():
         raise_bad_rows(problems or _check_unstated_units(by_file, probes))
