@@ -6,14 +6,15 @@ the evaluation stage. The frames of an array are encoded only when they are read
 
 import logging
 import math
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from fractions import Fraction
-from functools import cache
+from functools import cache, lru_cache
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeAlias
 
 import av
+import cv2
 import numpy as np
 import simplejpeg
 
@@ -21,18 +22,13 @@ from pipeline_lib.config.data import FrameFormat
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.storage import local_copy
 from pipeline_lib.video import timing
-from pipeline_lib.video.content import printable
-from pipeline_lib.video.decode import (
-    NEAREST,
-    DecodingError,
-    DecodingOptions,
-    expand_range,
-    image_filters,
-    yuv_planes,
-)
+from pipeline_lib.video.content import file_identity, printable
+from pipeline_lib.video.decode import DecodingError, DecodingOptions, expand_range, image_filters, yuv_planes
+from pipeline_lib.video.file_frames import check_usable, read_formats, read_with_ffmpeg
 from pipeline_lib.video.in_memory import JpegVideo
-from pipeline_lib.video.probe import Probe
+from pipeline_lib.video.probe import FLAT_LEVELS, Probe
 from pipeline_lib.video.probe_pool import probe_safely
+from pipeline_lib.video.timing import NEAREST, VideoError
 
 if TYPE_CHECKING:
     import torch
@@ -120,15 +116,50 @@ def encode_frames(frames: Frames, fps: float, frame_format: FrameFormat) -> Jpeg
     return JpegVideo(encode, len(sources), stored_fps(fps, frame_format), frame_format.fps)
 
 
-def probe_video(path: Path, decode: bool = True) -> Probe:
-    """Check a video file as the manifest does. For a corrupt file of which some frames decode, log a warning."""
+def _check_path(path: Path) -> None:
     if not path.exists() or path.is_dir():
         raise UserError(f"{path}: there is no such file.")
     if printable(str(path)) != str(path):
         raise UserError(f"{printable(str(path))}: the file name is not valid UTF-8; rename it.")
+
+
+def _usable_probe(path: Path, decode: bool) -> Probe:
     probe = probe_safely(str(path.resolve()), decode)
-    if not probe.usable or probe.problem.startswith("clock gap"):
-        raise UserError(f"{path}: {probe.problem}.")
+    try:
+        check_usable(probe)
+    except VideoError as error:
+        raise UserError(f"{path}: {error}.") from None
+    return probe
+
+
+@lru_cache(maxsize=1024)
+def _shared_probe(path: Path, _identity: tuple[int, int]) -> Probe:
+    """Probe a file once for all its segments, as long as its ``file_identity`` is unchanged."""
+    return _usable_probe(path, decode=True)
+
+
+def warn_if_flat(name: str | Path, video: JpegVideo, frame_format: FrameFormat) -> None:
+    """Log a warning if the frames use very few gray levels, as those of a thermal camera do."""
+    if frame_format.normalize_contrast:
+        return
+    darkest, brightest = 255, 0
+    for position in range(len(video)):
+        gray = simplejpeg.decode_jpeg(video.jpeg(position), colorspace="GRAY")
+        thumbnail = cv2.resize(gray, (timing.THUMBNAIL_SIDE,) * 2, interpolation=cv2.INTER_AREA)
+        darkest = min(darkest, int(thumbnail.min()))
+        brightest = max(brightest, int(thumbnail.max()))
+        if brightest - darkest >= FLAT_LEVELS:
+            return
+    logger.warning(
+        f"{name}: the frames are nearly flat ({brightest - darkest} of 255 gray levels), so results are unreliable. "
+        "Train with `normalize_contrast: true` in the frame format, or visualize with --normalize-contrast."
+    )
+
+
+def probe_video(path: Path, decode: bool = True) -> Probe:
+    """Check a video file as the manifest does. For a corrupt file of which some frames decode, log a warning."""
+    _check_path(path)
+    probe = _usable_probe(path, decode)
     if probe.problem:
         logger.warning("%s: %s. Using the frames that decode.", path, probe.problem)
     return probe
@@ -136,24 +167,42 @@ def probe_video(path: Path, decode: bool = True) -> Probe:
 
 @contextmanager
 def local_video(path: Path) -> Iterator[Path]:
-    """Yield the absolute path of a video or of its download, and turn a ``DecodingError`` into a ``UserError``."""
+    """Yield the absolute path of a video or of its download, and turn a decoder's error into a ``UserError``."""
     try:
         with local_copy(path) as file:
             yield file.resolve()
-    except DecodingError as error:
+    except (DecodingError, VideoError) as error:
         raise UserError(f"{path}: {error}.") from None
 
 
+def read_file(
+    path: Path, formats: Sequence[FrameFormat], num_threads: int, segment: tuple[float, float] | None = None
+) -> list[JpegVideo]:
+    """Read a video file in each frame format. The ``source.problem`` of each result describes any damage.
+
+    Args:
+        path: A local file, or one in object storage.
+        formats: The size, rate and JPEG quality of each result.
+        num_threads: The threads of ffmpeg, if it is needed.
+        segment: The start and end of the part to decode, in seconds.
+
+    Raises:
+        UserError: If the file is missing or cannot be decoded.
+    """
+    _check_path(path)
+    with local_video(path) as file:
+        if segment is None:
+            return read_formats(file, formats, num_threads)
+        # As in training, a segment is resampled by the frame rate of its whole file.
+        probe = _shared_probe(path, file_identity(path))
+        part = {"start": segment[0], "end": segment[1]}
+        return [read_with_ffmpeg(file, probe, frame_format, num_threads, part) for frame_format in formats]
+
+
 def decode_file(
-    path: Path,
-    frame_format: FrameFormat,
-    num_threads: int,
-    probe: Probe | None = None,
-    max_frames: int | None = None,
-    warn_if_flat: bool = True,
-    segment: tuple[float, float] | None = None,
+    path: Path, frame_format: FrameFormat, num_threads: int, probe: Probe | None = None, max_frames: int | None = None
 ) -> JpegVideo:
-    """Decode a video file as the frames stage does.
+    """Probe a video file, and then run the frames stage on it. Unlike :func:`read_file`, this can stop early.
 
     Args:
         path: A local file, or one in object storage.
@@ -161,27 +210,12 @@ def decode_file(
         num_threads: Threads of the decoder.
         probe: The result of :func:`probe_video`, if it is known.
         max_frames: Stop after this many output frames.
-        warn_if_flat: Log a warning if the frames have almost no contrast.
-        segment: The start and end of the part to decode, in seconds.
 
     Raises:
         UserError: If the file is missing or cannot be decoded.
     """
-    # The frames stage is slow to import, and commands that only read stored features do not need it.
-    from pipeline_lib.config.job_specs import FramesSpec
-    from pipeline_lib.video.extract_frames import extract_video
-
     probe = probe or probe_video(path)
-    if warn_if_flat and probe.is_flat and not frame_format.normalize_contrast:
-        logger.warning(
-            f"{path}: the frames are nearly flat ({probe.contrast:.0f} of 255 gray levels), so results are unreliable. "
-            "Train with `normalize_contrast: true` in the frame format, or visualize with --normalize-contrast."
-        )
-
-    spec = FramesSpec(dataset="", frame_format="", frames=frame_format, on_decode_error="keep")
     with local_video(path) as file:
-        entry = probe.to_json() | {"path": str(file), "sampled_digest": "", "max_frames": max_frames}
-        if segment:
-            entry["start"], entry["end"] = segment
-        video = extract_video(entry, spec, num_threads)
-    return JpegVideo.from_jpegs(video.frames, video.fps, frame_format.fps, probe)
+        video = read_with_ffmpeg(file, probe, frame_format, num_threads, {"max_frames": max_frames})
+    warn_if_flat(path, video, frame_format)
+    return video

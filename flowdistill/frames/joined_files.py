@@ -8,12 +8,13 @@ from functools import partial
 from pathlib import Path
 
 from flowdistill.frames.durations import measure
-from flowdistill.frames.reader import Box, FramePredicate, Reader, TimedFrame, VideoError
+from flowdistill.frames.reader import FramePredicate, Reader, TimedFrame
 from flowdistill.frames.sliding_windows import VideoReader
 from flowdistill.temporal.observation import Observation
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.storage import as_path
-from pipeline_lib.video.timing import FrameRate
+from pipeline_lib.video.frame_filters import Box
+from pipeline_lib.video.timing import FrameRate, VideoError
 
 
 class _Trial:

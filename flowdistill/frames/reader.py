@@ -1,6 +1,6 @@
 """Read a file or a stream by its timestamps, crop and scale its frames, and find the time without a new image.
 
-This file needs only PyAV, NumPy, OpenCV and ``timing.py``, because an export ships it as its video reader.
+This file needs only PyAV, NumPy, OpenCV, ``timing.py`` and ``frame_filters.py``, because an export ships it.
 """
 
 import itertools
@@ -10,24 +10,27 @@ from collections import deque
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
-from functools import cache
 from typing import Any, NamedTuple, TypeAlias
 
 import av
 import cv2
 import numpy as np
 
-from pipeline_lib.video.timing import FrameRate, count_unused_bits, main_stream, measure_timing, video_streams
+from pipeline_lib.video.frame_filters import Box, Display, Planes, deinterlaced, to_planes
+from pipeline_lib.video.timing import (
+    NEAREST,
+    FrameRate,
+    VideoError,
+    count_unused_bits,
+    main_stream,
+    measure_timing,
+    video_streams,
+)
 
-Box: TypeAlias = tuple[int, int, int, int]
-"""Left, top, width and height, in pixels of the frame as a player shows it."""
-Planes: TypeAlias = tuple[np.ndarray, np.ndarray, np.ndarray]
-"""Full-range uint8 Y (H, W), U and V (⌈H/2⌉, ⌈W/2⌉), as in JPEG."""
 TimedFrame: TypeAlias = tuple[float, av.VideoFrame]
 """Seconds since the first frame, and the frame."""
 FramePredicate: TypeAlias = Callable[[float], bool]
 """Tells whether the frame at a given time, in seconds since the first frame, is needed."""
-_Filter: TypeAlias = tuple[str, str | None]
 
 MIN_GAP_SECONDS = 0.5
 """A pause in the timestamps is missing time if it is longer than this, and than ``MIN_GAP_FRAMES`` frames."""
@@ -45,28 +48,6 @@ MAX_MPEG_GAP_SECONDS = 3600.0
 _MAX_DAMAGE_SECONDS = 10.0
 # The size of the decoded picture buffer of H.264.
 _MAX_REORDERED_FRAMES = 16
-# Resampling takes the last frame up to this many frames later, which is the nearest one. 0.5 would give ties.
-_NEAREST = 0.49
-# The transfer functions PQ and HLG (ITU-T H.273), and FFmpeg's AVCOL_RANGE_JPEG.
-_PQ = 16
-_HLG = 18
-_FULL_RANGE = 2
-# HDR reference white (ITU-R BT.2408) and a typical peak in cd/m², and the fraction of white where highlights begin.
-_WHITE_NITS = 203
-_PEAK_NITS = 1000
-_KNEE = 0.8
-# Conversions of linear RGB to BT.709, by the H.273 code of the source's primaries: BT.709, BT.2020 and Display P3.
-_BT2020 = 9
-_TO_BT709 = {
-    1: np.eye(3),
-    _BT2020: np.array([[1.6605, -0.5876, -0.0728], [-0.1246, 1.1329, -0.0083], [-0.0182, -0.1006, 1.1187]]),
-    12: np.array([[1.2249, -0.2249, 0], [-0.0421, 1.0421, 0], [-0.0196, -0.0786, 1.0983]]),
-}
-_BT709_LUMINANCE = np.array([[0.2126, 0.7152, 0.0722]])
-
-
-class VideoError(ValueError):
-    """A video cannot be read as requested."""
 
 
 def packet_timing(container: Any, track: Any) -> FrameRate:
@@ -204,116 +185,6 @@ def _without_jitter(frames: Iterable[TimedFrame], fps: float, tolerance: float) 
             position = round(second * fps)
         yield position / fps, frame
         position += 1
-
-
-class _Graph:
-    """A chain of FFmpeg filters, which is rebuilt when the size or format of the frames changes."""
-
-    def __init__(self, filters: Sequence[_Filter]) -> None:
-        self._filters = filters
-        self._source = ""
-
-    def __call__(self, frame: av.VideoFrame) -> av.VideoFrame:
-        source = (
-            f"video_size={frame.width}x{frame.height}:pix_fmt={frame.format.name}:time_base=1/1000000"
-            f":colorspace={int(frame.colorspace)}:range={int(frame.color_range)}"
-        )
-        if source != self._source:
-            self._source = source
-            self._graph = av.filter.Graph()
-            self._graph.threads = 1
-            nodes = itertools.starmap(self._graph.add, [("buffer", source), *self._filters, ("buffersink", None)])
-            self._graph.link_nodes(*nodes).configure()
-        self._graph.vpush(frame)
-        return self._graph.vpull()
-
-    def flush(self) -> av.VideoFrame:
-        """Return the frame that a filter has held back."""
-        self._graph.vpush(None)
-        return self._graph.vpull()
-
-
-def _deinterlaced(frames: Iterable[TimedFrame]) -> Iterator[TimedFrame]:
-    graph = _Graph([("yadif", "deint=interlaced")])
-    # The filter returns each frame once it has seen the next.
-    previous = 0.0
-    for second, frame in frames:
-        with suppress(BlockingIOError):
-            yield previous, graph(frame)
-        previous = second
-    yield previous, graph.flush()
-
-
-def _upright_filters(frame: av.VideoFrame) -> list[_Filter]:
-    """Return the filters that apply the display matrix of a frame (ISO/IEC 14496-12, section 6.2.2)."""
-    matrix = frame.side_data.get("DISPLAYMATRIX")
-    if matrix is None:
-        return []
-    a, b, _, c, d = np.frombuffer(bytes(matrix), np.int32)[:5].tolist()  # type: ignore[call-overload]
-    filters: list[_Filter] = []
-    if abs(b) > abs(a):
-        filters.append(("transpose", None))
-        a, d = c, b
-    if a < 0:
-        filters.append(("hflip", None))
-    if d < 0:
-        filters.append(("vflip", None))
-    return filters
-
-
-@cache
-def _linear_light(transfer: int) -> np.ndarray:
-    """Tabulate the PQ EOTF in cd/m², or the inverse HLG OETF in [0, 1], for 16-bit signals (ITU-R BT.2100)."""
-    signal = np.linspace(0, 1, 2**16)
-    if transfer == _PQ:
-        power = signal ** (1 / 78.84375)
-        ratio = np.maximum(power - 0.8359375, 0) / (18.8515625 - 18.6875 * power)
-        return np.asarray(10_000 * ratio ** (1 / 0.1593017578125), np.float32)
-
-    highlights = (np.exp((signal - 0.55991073) / 0.17883277) + 0.28466892) / 12
-    return np.where(signal <= 0.5, signal**2 / 3, highlights).astype(np.float32)
-
-
-def _tone_map(frame: av.VideoFrame) -> av.VideoFrame:
-    """Convert a 16-bit RGB frame from HDR to SDR with a Möbius curve.
-
-    The frames stage does the same with FFmpeg's ``zscale`` and ``tonemap`` filters, but PyAV lacks ``zscale``.
-    """
-    linear = _linear_light(frame.color_trc).take(np.asarray(frame.to_ndarray(), np.uint16))
-    matrix = _TO_BT709.get(frame.color_primaries, _TO_BT709[_BT2020])
-    light = np.asarray(cv2.transform(linear, matrix), np.float32)
-    if frame.color_trc == _HLG:
-        luminance = np.maximum(cv2.transform(light, _BT709_LUMINANCE), 0)
-        light *= _PEAK_NITS * luminance[..., None] ** 0.2
-    light /= _WHITE_NITS
-
-    # The curve is the identity up to the knee, and maps the peak to 1. Scaling all channels alike preserves the hue.
-    excess = np.maximum(np.maximum.reduce(cv2.split(light)) - _KNEE, 0)
-    curvature = 1 / (1 - _KNEE) - 1 / (_PEAK_NITS / _WHITE_NITS - _KNEE)
-    compressed = _KNEE + excess / (1 + curvature * excess)
-    light *= (compressed / (_KNEE + excess))[..., None]
-
-    signal = cv2.pow(np.clip(light, 0, 1), 1 / 2.4)
-    return av.VideoFrame.from_ndarray((65535 * signal).astype(np.uint16), format="rgb48le")
-
-
-def _to_planes(frame: av.VideoFrame) -> Planes:
-    """Copy the planes of a YUV 4:2:0 frame, and expand limited range (ITU-R BT.601) faster than FFmpeg would."""
-    # They share a buffer because libjpeg-turbo reads past a luma plane of odd size.
-    height = frame.height
-    width = frame.width
-    data = np.empty(height * width + 2 * ((height + 1) // 2) * ((width + 1) // 2), np.uint8)
-    buffers = [data[: height * width], *data[height * width :].reshape(2, -1)]
-    # The last term breaks a tie that CPUs round differently.
-    chroma = (255 / 224, 128 - 128 * 255 / 224 - 1 / 512)
-    levels = [(1.0, 0.0)] * 3 if frame.color_range == _FULL_RANGE else [(255 / 219, -16 * 255 / 219), chroma, chroma]
-
-    planes = []
-    for plane, buffer, (gain, shift) in zip(frame.planes, buffers, levels, strict=True):
-        padded = np.frombuffer(plane, np.uint8).reshape(plane.height, -1)  # type: ignore[call-overload]
-        image = padded[:: 1 if plane.line_size > 0 else -1, : plane.width]
-        planes.append(cv2.addWeighted(image, gain, image, 0, shift, buffer.reshape(image.shape)))
-    return planes[0], planes[1], planes[2]
 
 
 def to_rgb(planes: Planes) -> np.ndarray:
@@ -508,18 +379,14 @@ class Reader:
         self.timing = timing
         self._period = 1 / timing.fps
         self._duration = duration
-        self._unused_bits = unused_bits
 
         _, frame = first
-        self._is_hdr = frame.color_trc in (_PQ, _HLG)
-        self._upright = _upright_filters(frame)
-        aspect = 1.0 if abs(pixel_aspect - 1) < 0.01 else pixel_aspect
-        size = round(frame.width * max(aspect, 1)), round(frame.height / min(aspect, 1))
-        self.size = size[::-1] if ("transpose", None) in self._upright else size
+        self._display = Display(frame, pixel_aspect, unused_bits)
+        self.size = self._display.size
 
         self.frames: Iterator[TimedFrame] = itertools.chain([first], frames)
         if frame.interlaced_frame:
-            self.frames = _deinterlaced(self.frames)
+            self.frames = deinterlaced(self.frames)
         if timing.min_fps is None:
             self.frames = _without_jitter(self.frames, timing.fps, tolerance=0.5 if timing.is_exact else 3)
 
@@ -547,73 +414,6 @@ class Reader:
         # A header that does not count the frames has only an estimate.
         duration = float(track.duration * track.time_base) if track.frames and track.duration else 0.0
         return cls(frames, timing, float(track.sample_aspect_ratio or 1), duration, unused_bits)
-
-    def _converter(
-        self, box: Box | None, short_side: int, square: bool, normalize_contrast: bool
-    ) -> Callable[[av.VideoFrame], av.VideoFrame]:
-        """Build a function that rotates, crops and scales a frame as the frames stage does, and returns YUV 4:2:0."""
-        filters = list(self._upright)
-        full_width, full_height = self.size
-        left, top, width, height = box or (0, 0, *self.size)
-        if min(left, top) < 0 or left + width > full_width or top + height > full_height:
-            raise VideoError(f"the region {box} lies outside the frame of {full_width} × {full_height} pixels")
-        if box:
-            # In fractions, because stored pixels may not be square, and a stream may change its resolution.
-            columns = f"x=round(iw*{left}/{full_width}):w=round(iw*{width}/{full_width})"
-            rows = f"y=round(ih*{top}/{full_height}):h=round(ih*{height}/{full_height})"
-            filters.append(("crop", f"{columns}:{rows}:exact=1"))
-        if self._unused_bits:
-            filters.append(("lut", ":".join(f"c{plane}=val*{2**self._unused_bits}" for plane in range(3))))
-
-        divisor = max(min(width, height), short_side)
-        width, height = (short_side if square else int(side * short_side / divisor + 0.5) for side in (width, height))
-        # The fast path of swscale darkens frames that it shrinks a lot.
-        flags = "bicubic" if short_side >= 64 else "bicubic+accurate_rnd+full_chroma_int"
-        scale = f"w={width}:h={height}:flags={flags}"
-        if self._is_hdr or normalize_contrast:
-            # Shrink first, because the next filters are slow, but keep all bits for them.
-            filters += [("scale", scale), ("format", "gbrp16le")]
-
-        output: list[_Filter] = [("scale", f"{scale}:out_color_matrix=bt601"), ("format", "yuv420p")]
-        if normalize_contrast:
-            output.insert(0, ("normalize", "independence=0:smoothing=50"))
-        if not self._is_hdr:
-            return _Graph(filters + output)
-
-        shrink = _Graph(filters)
-        finish = _Graph(output)
-        return lambda frame: finish(_tone_map(shrink(frame)))
-
-    def stored_planes(
-        self, fps: float | None, short_side: int, square: bool = False, normalize_contrast: bool = False
-    ) -> Iterator[Planes]:
-        """Yield exactly the frames that the frames stage stores. Unlike ``planes``, this ignores missing time.
-
-        Args:
-            fps: The rate to resample to, or None to keep every frame.
-            short_side: As in ``planes``.
-            square: As in ``planes``.
-            normalize_contrast: As in ``planes``.
-        """
-        convert = self._converter(None, short_side, square, normalize_contrast)
-        count = 0
-        following = next(self.frames, None)
-        while following is not None:
-            start, frame = following
-            following = next(self.frames, None)
-            if following is not None:
-                end = following[0]
-            elif self.timing.min_fps and frame.duration and frame.time_base:
-                # At a variable rate, FFmpeg shows the last frame for as long as the container says.
-                end = start + float(frame.duration * frame.time_base)
-            else:
-                end = start + self._period
-
-            total = math.ceil((end - _NEAREST * self._period) * fps) if fps else count + 1
-            # Repeats are converted again, because the contrast is smoothed over the output frames.
-            while count < total:
-                count += 1
-                yield _to_planes(convert(frame))
 
     def _shown(self) -> Iterator[tuple[av.VideoFrame, float, float]]:
         """Yield each frame with the times at which it appears and disappears."""
@@ -645,7 +445,7 @@ class Reader:
         Raises:
             VideoError: If a box lies outside the frame, or the timestamps pause for more than a day.
         """
-        converters = [self._converter(box, short_side, square, normalize_contrast) for box in boxes]
+        converters = [self._display.converter(box, short_side, square, normalize_contrast) for box in boxes]
         detectors = [MissingTime(min(fps, self.fps)) for _ in boxes]
         self.missing = [detector.spans for detector in detectors]
 
@@ -653,9 +453,9 @@ class Reader:
         for frame, start, end in self._shown():
             if end - start > _MAX_GAP_SECONDS:
                 raise VideoError(f"clock gap: no frame comes for {end - start:.0f} s after {start:.0f} s")
-            num_copies = math.ceil((end - _NEAREST * self._period) * fps) - count
+            num_copies = math.ceil((end - NEAREST * self._period) * fps) - count
             if num_copies > 0:
-                crops = tuple(_to_planes(convert(frame)) for convert in converters)
+                crops = tuple(to_planes(convert(frame)) for convert in converters)
                 for detector, (luma, _, _) in zip(detectors, crops, strict=True):
                     detector.add_frame(start, luma)
             if end - start > max(MIN_GAP_SECONDS, MIN_GAP_FRAMES / self.fps):

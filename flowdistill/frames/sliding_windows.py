@@ -15,22 +15,14 @@ import av
 import numpy as np
 
 from flowdistill.frames.in_memory import local_video, probe_video
-from flowdistill.frames.reader import (
-    Box,
-    FramePredicate,
-    Reader,
-    TimedFrame,
-    VideoError,
-    is_sampled,
-    packet_timing,
-    to_rgb,
-)
+from flowdistill.frames.reader import FramePredicate, Reader, TimedFrame, is_sampled, packet_timing, to_rgb
 from flowdistill.frames.repeats import fill_repeats
 from flowdistill.frames.views import PAIR_SECONDS, STEPS_PER_WINDOW, View, sampling_fps, sliding_views
 from pipeline_lib.artifacts.progress import Progress
 from pipeline_lib.config.data import FrameFormat
 from pipeline_lib.utils.errors import UserError, first_few
 from pipeline_lib.video.decode import DecodingOptions, decode_video
+from pipeline_lib.video.frame_filters import Box
 from pipeline_lib.video.probe import READING_OPTIONS
 from pipeline_lib.video.timing import main_stream
 
@@ -121,8 +113,6 @@ class VideoReader:
                     1 if self._num_threads == 1 else min(4 * self._num_threads, _MAX_DECODER_THREADS)
                 )
                 yield container, track
-        except VideoError as error:
-            raise UserError(f"{self.path}: {error}.") from None
         except av.FFmpegError as error:
             raise UserError(f"{self.path}: undecodable: {error.strerror}.") from None
 

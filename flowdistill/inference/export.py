@@ -46,7 +46,7 @@ from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.paths import stored_path
 from pipeline_lib.utils.safe_load import parse_json
 from pipeline_lib.utils.text import load_template
-from pipeline_lib.video import timing
+from pipeline_lib.video import corruption, frame_filters, scan, single_pass, timing
 
 logger = logging.getLogger(__name__)
 
@@ -69,11 +69,13 @@ INT8_TOLERANCE = 0.1
 """The tolerance for int8 models, in which a tiny difference can move an activation to the next quantization level."""
 
 _AXES = {0: "batch", 2: "frames", 3: "height", 4: "width"}
-_ONNX_FILES = ("model.onnx", "views.py", "silhouettes.py", "hmm.py", "reader.py", "repeats.py", "timing.py")
+_EVENT_MODULES = (views, silhouettes, hmm, reader, repeats, timing, frame_filters)
+_ONNX_FILES = ("model.onnx", *(Path(str(module.__file__)).name for module in _EVENT_MODULES))
 _FILES = ("README.md", "model.safetensors", "model.pt2", *_ONNX_FILES, *(f"{name}_model" for name in LIBRARIES))
 # Users may have added files with these names to an export, so they belong to it only if its model card names them.
 _NAMED_FILES = ("predict.py", "preprocessing", MEMBERS_FOLDER, ENSEMBLE_FILE)
-_SCRIPT_MODULES = (averaging, errors, jpeg, limits, reader, sampling, silhouettes, timing, views)
+_DECODER_MODULES = (corruption, frame_filters, scan, single_pass, timing)
+_SCRIPT_MODULES = (averaging, errors, jpeg, limits, sampling, silhouettes, views, *_DECODER_MODULES)
 _FOOTER = b"\n<!-- Written by `flowdistill export`. Remove this line to keep it from replacing the file. -->\n"
 
 
@@ -313,7 +315,7 @@ def _write_files(
     elif onnx and isinstance(adapter, ViewAdapter):
         context |= _export_fused_model(adapter, folder / "model.onnx")
         if isinstance(adapter, EventAdapter):
-            _copy_modules([views, silhouettes, timing, reader, hmm, repeats], folder)
+            _copy_modules(_EVENT_MODULES, folder)
         else:
             supports_script = True
 

@@ -13,6 +13,7 @@ SEPARATOR = "; "
 """Joins the warnings about one video. Each has the form ``reason: detail``."""
 
 _REMEDIES = {
+    **dict.fromkeys(["truncated", "damaged packet"], "Only the frames that decode were used."),
     "too long": "Trim long videos, or locate their actions with `flowdistill predict --timeline`.",
     "too wide": "If the frame shows several arenas, score each with `flowdistill predict --timeline --region`.",
 }
@@ -24,6 +25,8 @@ class VideoProperties(NamedTuple):
     seconds: float | None = None
     fps: float | None = None
     aspect_ratio: float | None = None
+    damage: str = ""
+    """What is wrong with the file, as ``reason: detail``."""
 
 
 class Limits(NamedTuple):
@@ -44,14 +47,14 @@ class Limits(NamedTuple):
         return cls(*(choose(filter(None, bounds), default=None) for choose, bounds in choices))
 
     def check(self, video: VideoProperties, is_window: bool = False) -> str:
-        """Describe the limits that a video or a sliding window exceeds. Return an empty string if there are none."""
+        """Describe any damage, and the limits that a video or a sliding window exceeds. The result may be empty."""
         prefix = "window " if is_window else ""
         checks = [
             (video.seconds, self.min_seconds, self.max_seconds, " s", f"{prefix}too short", f"{prefix}too long"),
             (video.fps, self.min_fps, self.max_fps, " fps", "low frame rate", "high frame rate"),
             (video.aspect_ratio, self.min_aspect_ratio, self.max_aspect_ratio, ":1", "too narrow", "too wide"),
         ]
-        warnings = []
+        warnings = [video.damage] if video.damage else []
         for value, low, high, unit, below, above in checks:
             if value and low and round(value, 2) < round(low, 2):
                 warnings.append(f"{below}: {value:.2f}{unit}, but the model expects at least {low:.2f}{unit}")

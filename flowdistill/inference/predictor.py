@@ -13,7 +13,7 @@ import numpy as np
 import torch
 
 from flowdistill.frames.durations import measure
-from flowdistill.frames.in_memory import decode_file, encode_frames, probe_video, to_uint8
+from flowdistill.frames.in_memory import encode_frames, read_file, to_uint8, warn_if_flat
 from flowdistill.frames.reader import MAX_MISSING_FRACTION, missing_fraction
 from flowdistill.frames.sliding_windows import describe_missing
 from flowdistill.inference.adapters import Adapter, EventAdapter
@@ -191,7 +191,8 @@ class Predictor:
         seconds = frames.num_frames / frames.fps
         source = frames.source
         if source is not None:
-            return VideoProperties(seconds, source.fps, source.width and source.height and source.width / source.height)
+            aspect_ratio = source.width and source.height and source.width / source.height
+            return VideoProperties(seconds, source.fps, aspect_ratio, source.problem)
         _, height, width, _ = to_uint8(video).shape
         return VideoProperties(seconds, fps, width / height)
 
@@ -497,7 +498,7 @@ class Predictor:
         """
         adapters = [self.adapter] if layer else [member.adapter for member in self.members]
         decoded = self._read(adapters, video, fps)
-        self._warn_of_rate(video, fps, decoded[0])
+        self._warn_of_input(video, fps, decoded[0])
         features = []
         for adapter, frames in zip(adapters, decoded, strict=True):
             features.append(adapter.features(frames, adapter.protocol(num_clips, num_crops), branch, layer))
@@ -589,12 +590,13 @@ class Predictor:
     def read(self, video: Video, fps: float | None = None) -> JpegVideo:
         """Convert a video to the model's frame format and frame rate."""
         (frames,) = self._read([self.adapter], video, fps)
-        self._warn_of_rate(video, fps, frames)
+        self._warn_of_input(video, fps, frames)
         return frames
 
-    def _warn_of_rate(self, video: Video, fps: float | None, frames: JpegVideo) -> None:
-        """Log a warning if the frame rate distorts the motion, which also affects features and heatmaps."""
-        warning = self._limits.check(VideoProperties(fps=self._properties(video, fps, frames).fps))
+    def _warn_of_input(self, video: Video, fps: float | None, frames: JpegVideo) -> None:
+        """Log a warning about damage or an unsuitable frame rate, which also affect features and heatmaps."""
+        properties = self._properties(video, fps, frames)
+        warning = self._limits.check(VideoProperties(fps=properties.fps, damage=properties.damage))
         if warning:
             logger.warning(f"{video_name(video)}: {warning}.")
 
@@ -612,10 +614,12 @@ class Predictor:
             encode = cache(partial(encode_frames, to_uint8(video), fps))
             return [encode(adapter.frame_format) for adapter in adapters]
 
+        formats = list(dict.fromkeys(adapter.frame_format for adapter in adapters))
         with as_file(video) as path:
-            probe = probe_video(path)
-            decode = cache(partial(decode_file, path, num_threads=self.num_threads, probe=probe, segment=segment))
-            return [decode(adapter.frame_format, warn_if_flat=adapter.needs_contrast) for adapter in adapters]
+            decoded = dict(zip(formats, read_file(path, formats, self.num_threads, segment), strict=True))
+        for frame_format in {adapter.frame_format for adapter in adapters if adapter.needs_contrast}:
+            warn_if_flat(video_name(video), decoded[frame_format], frame_format)
+        return [decoded[adapter.frame_format] for adapter in adapters]
 
 
 class EnsemblePredictor(Predictor):

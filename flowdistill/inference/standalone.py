@@ -23,13 +23,13 @@ import numpy as np
 import onnxruntime
 import simplejpeg
 
-from flowdistill.frames.reader import VideoError, open_video
 from flowdistill.frames.views import View, sample_views
 from flowdistill.inference.averaging import average_members, to_probabilities
 from flowdistill.inference.limits import Limits, VideoProperties, WarningSummary
 from pipeline_lib.loading.jpeg import read_rgb
 from pipeline_lib.loading.sampling import PADDING, ClipRequest, StoredVideo, first_duplicates, video_requests
-from pipeline_lib.video.timing import stored_fps
+from pipeline_lib.video.single_pass import Track, decode_once
+from pipeline_lib.video.timing import VideoError
 
 COLUMNS = ("video", "rank", "label", "probability", "unfamiliar", "problem", "warning")
 
@@ -53,20 +53,10 @@ class Prediction(NamedTuple):
 class Video(Sequence[np.ndarray]):
     """The frames of a video file, resampled, scaled and compressed as the training videos were."""
 
-    def __init__(self, path: str | Path, frame_format: Any) -> None:
-        reader = open_video(str(Path(path).absolute()))
-        fps = frame_format.fps and stored_fps(reader.fps, frame_format.fps, frame_format.decimate)
-        frames = reader.stored_planes(
-            fps, frame_format.short_side, frame_format.square, frame_format.normalize_contrast
-        )
-        self.jpegs = [simplejpeg.encode_jpeg_yuv_planes(*planes, frame_format.jpeg_quality) for planes in frames]
-
+    def __init__(self, track: Track, frame_format: Any) -> None:
+        self.jpegs = track.jpegs
         height, width, _, _ = simplejpeg.decode_jpeg_header(self.jpegs[0])
-        fps = fps or reader.timing.fps
-        assert fps is not None
-        self.info = StoredVideo(0, len(self.jpegs), height, width, fps, format_fps=frame_format.fps)
-        self.frame_format = frame_format
-        self.properties = VideoProperties(len(self.jpegs) / fps, reader.timing.fps, reader.size[0] / reader.size[1])
+        self.info = StoredVideo(0, len(self.jpegs), height, width, track.fps, format_fps=frame_format.fps)
 
     def __len__(self) -> int:
         return len(self.jpegs)
@@ -90,6 +80,18 @@ class Video(Sequence[np.ndarray]):
         is_padded = view.indices(num_frames) == PADDING
         clip[is_padded[::-1] if view.reverse else is_padded] = 0
         return clip.transpose(3, 0, 1, 2)[None]
+
+
+def read_video(path: str | Path, formats: Sequence[Any]) -> tuple[list[Video], VideoProperties]:
+    """Decode a file once, and return its frames in each frame format, and its properties."""
+    distinct = [one for position, one in enumerate(formats) if one not in formats[:position]]
+    # A playlist must not make the decoder open a network connection.
+    with decode_once(Path(path), distinct, {"protocol_whitelist": "file"}) as (tracks, (width, height), scan):
+        source = scan.result()
+
+    videos = [Video(tracks[distinct.index(frame_format)], frame_format) for frame_format in formats]
+    seconds = len(tracks[0].jpegs) / tracks[0].fps
+    return videos, VideoProperties(seconds, source.fps, width / height, source.problem)
 
 
 class Network:
@@ -151,11 +153,7 @@ class Classifier:
             path: The file.
             top: The number of labels. The default is five or, for a multi-label model, all classes that are present.
         """
-        videos: list[Video] = []
-        for network in self.networks:
-            is_shared = videos and videos[-1].frame_format == network.config.frame_format
-            videos.append(videos[-1] if is_shared else Video(path, network.config.frame_format))
-
+        videos, properties = read_video(path, [network.config.frame_format for network in self.networks])
         by_member, flags = zip(*map(Network.predict, self.networks, videos), strict=True)
         options = {key: self.ensemble[key] for key in ("weights", "average", "per_view")}
         probabilities = average_members(by_member, multi_label=self.multi_label, **options)
@@ -167,7 +165,7 @@ class Classifier:
         else:
             ranked = ranked[: top or 5]
         labels = [(self.classes[label], float(probabilities[label])) for label in ranked]
-        return Prediction(labels, probabilities, unfamiliar, self.limits.check(videos[0].properties))
+        return Prediction(labels, probabilities, unfamiliar, self.limits.check(properties))
 
 
 def find_videos(path: Path, suffixes: Sequence[str]) -> list[Path]:
@@ -212,7 +210,7 @@ def main() -> int:
     for video in videos:
         try:
             prediction = classifier.predict(video, arguments.top)
-        except (av.FFmpegError, VideoError) as error:
+        except (av.FFmpegError, OSError, VideoError) as error:
             print(f"{video}: {error}", file=sys.stderr)
             table.writerow({"video": video, "problem": error})
             status = 1

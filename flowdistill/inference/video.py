@@ -27,15 +27,7 @@ import av
 import simplejpeg
 
 from flowdistill.frames.in_memory import Frames, stored_fps, to_uint8
-from flowdistill.frames.reader import (
-    MAX_MPEG_GAP_SECONDS,
-    Box,
-    Planes,
-    Reader,
-    TimedFrame,
-    VideoError,
-    intact_frames,
-)
+from flowdistill.frames.reader import MAX_MPEG_GAP_SECONDS, Reader, TimedFrame, intact_frames
 from flowdistill.frames.sliding_windows import VideoReader, aspect_ratio
 from flowdistill.inference.limits import VideoProperties
 from flowdistill.inference.prediction import Prediction
@@ -46,8 +38,9 @@ from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.platforms import find_webcam
 from pipeline_lib.utils.storage import as_path
 from pipeline_lib.video.ffmpeg import FORMATS, PROTOCOLS
+from pipeline_lib.video.frame_filters import Box, Planes
 from pipeline_lib.video.in_memory import JpegVideo
-from pipeline_lib.video.timing import FrameRate, main_stream, video_streams
+from pipeline_lib.video.timing import FrameRate, VideoError, main_stream, video_streams
 
 logger = logging.getLogger(__name__)
 

@@ -5,7 +5,9 @@ Nothing is read from the shards. Each video is decoded again, and its flow is co
 
 import time
 from collections import defaultdict
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from itertools import combinations
 from pathlib import Path
 from statistics import median
 from typing import Any
@@ -15,7 +17,7 @@ import torch
 
 from pipeline_lib.artifacts.layout import Layout, shard_names
 from pipeline_lib.artifacts.manifest_summary import shard_owner
-from pipeline_lib.config.job_specs import EvaluationSpec, TimingSpec
+from pipeline_lib.config.job_specs import EvaluationSpec, FramesSpec, TimingSpec
 from pipeline_lib.config.motions import METHODS
 from pipeline_lib.config.registry import streams
 from pipeline_lib.evaluation.evaluate import load_replicate
@@ -24,19 +26,43 @@ from pipeline_lib.motion.in_memory import JpegFlow, memory_index
 from pipeline_lib.tasks.base import load_task, video_outputs
 from pipeline_lib.tasks.files import PredictionsFile
 from pipeline_lib.utils.device import choose_device
+from pipeline_lib.utils.storage import as_path, local_copy
 from pipeline_lib.video.content import read_shard_list
 from pipeline_lib.video.extract_frames import extract_video
+from pipeline_lib.video.file_frames import read_formats
 from pipeline_lib.video.in_memory import JpegVideo
+from pipeline_lib.video.timing import VideoError
 
 NUM_VIDEOS = 7
 MAX_SECONDS = 30.0
 """No further video is started after this time, because a large network can take minutes per video on a CPU."""
 
 
-def _cpu_seconds() -> float:
-    """Return the CPU time of this process and of FFmpeg. Unlike the wall time, it hardly depends on other jobs."""
-    times = psutil.Process().cpu_times()
-    return float(time.process_time() + times.children_user + times.children_system)
+def cpu_seconds() -> float:
+    """Return the CPU time of this process and its decoders. Unlike the wall time, it hardly depends on other jobs."""
+    process = psutil.Process()
+    times = process.cpu_times()
+    seconds = time.process_time() + times.children_user + times.children_system
+    for child in process.children():
+        with suppress(psutil.NoSuchProcess):
+            times = child.cpu_times()
+            seconds += times.user + times.system
+    return float(seconds)
+
+
+def _decode(video: dict[str, Any], specs: Sequence[FramesSpec]) -> list[JpegVideo]:
+    """Read a shard list entry in several frame formats, as ``predict`` does."""
+    path = as_path(video["path"])
+    if video.get("end") is None and not path.is_dir():
+        # A dataset with `on_decode_error: keep` may have videos that `predict` refuses.
+        with suppress(VideoError), local_copy(path) as file:
+            return read_formats(file, [spec.frames for spec in specs])
+
+    videos = []
+    for spec in specs:
+        encoded = extract_video(video, spec)
+        videos.append(JpegVideo.from_jpegs(encoded.frames, encoded.fps, spec.frames.fps))
+    return videos
 
 
 def _sample_videos(layout: Layout, spec: TimingSpec) -> list[dict[str, Any]]:
@@ -83,8 +109,8 @@ def time_inference(spec: TimingSpec, root: Path) -> dict[str, Any]:
         root: The output root, with the weights, the scores and the manifest.
 
     Returns:
-        The ``device``, the seconds of ``decoding`` by frame format, and the ``networks`` by experiment. Each of those
-        has its ``frame_format``, and the ``seconds`` for its flow, its preprocessing and its forward passes.
+        The ``device``, the seconds of ``decoding`` by frame format (``a+b`` for both at once), and the ``networks`` by
+        experiment. Each has its ``frame_format``, and the ``seconds`` for its flow, preprocessing and forward passes.
     """
     layout = Layout(root)
     classifiers = {}
@@ -94,20 +120,24 @@ def time_inference(spec: TimingSpec, root: Path) -> dict[str, Any]:
             classifiers[evaluation.training.experiment, evaluation.training.frame_format] = classify
 
     on_gpu = choose_device(spec.evaluations[0].training.hardware.device).type == "cuda"
-    clock = time.perf_counter if on_gpu else _cpu_seconds
+    clock = time.perf_counter if on_gpu else cpu_seconds
     torch.set_num_threads(1)
+
+    # The members of an ensemble share one pass over the video, so each combination of formats has its own time.
+    format_sets: list[tuple[str, ...]] = []
+    for size in range(len(spec.frames)):
+        format_sets += combinations(sorted(spec.frames), size + 1)
 
     videos = _sample_videos(layout, spec)
     decoding_seconds = defaultdict(list)
     network_seconds = defaultdict(list)
     # The first round only warms up: it compiles the flow's kernels, and allocates the memory.
     for position, video in enumerate([videos[0], *videos]):
-        decoded = {}
-        for frame_format, frames in spec.frames.items():
+        decoded: dict[str, JpegVideo] = {}
+        for names in format_sets:
             start = clock()
-            encoded = extract_video(video, frames)
-            decoded[frame_format] = JpegVideo.from_jpegs(encoded.frames, encoded.fps, frames.frames.fps)
-            decoding_seconds[frame_format].append(clock() - start)
+            decoded.update(zip(names, _decode(video, [spec.frames[name] for name in names]), strict=True))
+            decoding_seconds["+".join(names)].append(clock() - start)
 
         for (experiment, frame_format), classify in classifiers.items():
             start = clock()

@@ -108,7 +108,7 @@ class DistillationSummary:
         return None
 
     def _milliseconds(self, result: Result) -> float:
-        """Add up the time of a model's networks. Those that share a frame format decode the video only once."""
+        """Add up the time of a model's networks, and of the one pass that decodes a video for all of them."""
         names = [member_name(member)[0] for member in result.experiment.members] or [result.name]
         weights = result.replicates[0].metrics.get("weights", [1.0] * len(names))
         names = [name for name, weight in zip(names, weights, strict=True) if weight]
@@ -116,7 +116,7 @@ class DistillationSummary:
         if None in networks:
             return math.nan
         frame_formats = {network["frame_format"] for network in networks}
-        decoding = sum(self.timings["decoding"][name] for name in frame_formats)
+        decoding = self.timings["decoding"].get("+".join(sorted(frame_formats)), math.nan)
         return float(1000 * (decoding + sum(network["seconds"] for network in networks)))
 
     @property

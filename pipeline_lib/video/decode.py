@@ -29,7 +29,7 @@ from pipeline_lib.video.ffmpeg import (
     ffmpeg_executable,
     segment_margin,
 )
-from pipeline_lib.video.timing import measure_timing, stored_fps, without_cut_tail
+from pipeline_lib.video.timing import NEAREST, measure_timing, stored_fps, without_cut_tail
 
 logger = logging.getLogger(__name__)
 
@@ -52,8 +52,6 @@ _IMAGES_PER_SECOND = 25.0
 _SMALL_SIDE = 64
 # Each thread buffers its own frames.
 _MEMORY_BYTES_PER_THREAD = 1 << 29
-NEAREST = 0.49
-"""Resampling takes the source frame nearest in time: the last one up to this many frames later. 0.5 would give ties."""
 # HDR reference white in cd/m² (ITU-R BT.2408), and relative to it a typical peak and where highlights begin.
 _WHITE_NITS = 203
 _PEAK = 1000 / _WHITE_NITS

@@ -29,10 +29,11 @@ from pipeline_lib.video.content import (
 )
 from pipeline_lib.video.corruption import is_mp4, mp4_boxes, read_head
 from pipeline_lib.video.ffmpeg import FORMATS, PROTOCOLS, SQUARE_TOLERANCE, START_OFFSET_KEY
-from pipeline_lib.video.scan import StreamScan, VideoError, first_line, has_16_bits
+from pipeline_lib.video.scan import StreamScan, first_line, has_16_bits
 from pipeline_lib.video.signatures import SignatureBuilder
 from pipeline_lib.video.timing import (
     THUMBNAIL_SIDE,
+    VideoError,
     count_unused_bits,
     distinct_frames,
     frame_change,

@@ -3,6 +3,7 @@
 import gc
 import math
 import multiprocessing
+import os
 import random
 import subprocess
 import sys
@@ -13,7 +14,7 @@ from multiprocessing.connection import Connection
 from multiprocessing.pool import ThreadPool
 from pathlib import Path
 from threading import Lock
-from typing import Any, cast
+from typing import Any, TypeVar, cast
 
 import av
 
@@ -120,6 +121,8 @@ _TIMEOUT_PER_VIDEO_SECOND = 10
 _FOLDER_FPS = 25
 # Upper bound on the timeout, the same as in frame extraction.
 _MAX_TIMEOUT_SECONDS = 3600.0
+# The timeout of inference, unless a video is long.
+_DECODING_SECONDS = 120.0
 TIMED_OUT = "probing timed out"
 _VANISHED = Probe(problem="missing: it vanished while it was probed", transient=True)
 # Fork workers from a server that has already imported the decoders, so that starting one takes milliseconds.
@@ -127,6 +130,7 @@ _CONTEXT = worker_context([__name__])
 # Starting a process also reaps finished ones, so concurrent threads could lose an exit status.
 _LOCK = Lock()
 
+T = TypeVar("T")
 ProbeFunction = Callable[[Path, bool], Probe]
 
 
@@ -142,19 +146,19 @@ class _Worker:
         with _LOCK, other_end, isolated_workers():
             self.process.start()
 
-    def ask(self, path: str) -> Probe:
-        """Probe a file."""
+    def ask(self, path: str, function: Callable[[Path, bool], T] | None = None) -> T | Probe:
+        """Probe a file, or run a picklable function in place of the probe."""
         timeout = self.seconds
         try:
-            self.pipe.send(path)
+            self.pipe.send((path, function))
             if not self.pipe.poll(timeout) and self.decode:
                 # A second process reads the duration from the header, while this one keeps decoding.
                 with closing(_Worker(False, timeout, self.probe)) as header_worker:
-                    header = header_worker.ask(path)
+                    header: Probe = header_worker.ask(path)
                 duration = header.seconds or (header.num_frames or 0) / _FOLDER_FPS
                 timeout = max(timeout, min(_TIMEOUT_PER_VIDEO_SECOND * duration, _MAX_TIMEOUT_SECONDS))
             if self.pipe.poll(timeout - self.seconds):
-                return cast(Probe, self.pipe.recv())
+                return cast("T | Probe", self.pipe.recv())
             failure = Probe(problem=f"{TIMED_OUT}: no answer within {timeout:g} s", transient=True)
         except (EOFError, OSError):
             with _LOCK:
@@ -178,11 +182,11 @@ class _WorkerPool:
         self._start_worker = partial(_Worker, decode, seconds, probe, context)
         self._idle: list[_Worker] = []
 
-    def ask(self, path: str) -> Probe:
-        """Probe a file."""
+    def ask(self, path: str, function: Callable[[Path, bool], T] | None = None) -> T | Probe:
+        """Probe a file, or run a picklable function in place of the probe."""
         worker = self._take_worker()
         try:
-            result = worker.ask(path)
+            result = worker.ask(path, function)
         except BaseException:
             worker.close()
             raise
@@ -228,6 +232,17 @@ def _prober(num_workers: int, decode: bool, seconds: float, probe: ProbeFunction
         yield lambda file: _shared_pool(decode).ask(str(Path(file).absolute()))
 
 
+def _ask_patiently(ask: Callable[[str], T], file: Path) -> T:
+    """Ask a worker about a local file, and once more after a timeout."""
+    result = ask(str(file))
+    if isinstance(result, Probe) and result.problem.startswith(TIMED_OUT):
+        # The file server may have stalled rather than the decoder. The retry reports any read error.
+        with suppress(OSError):
+            read_through(file)
+        return ask(str(file))
+    return result
+
+
 def probe_each(
     paths: Iterable[str],
     num_workers: int,
@@ -254,12 +269,7 @@ def probe_each(
             return path, result
         try:
             with local_copy(path) as file:
-                result = ask(str(file))
-                if result.problem.startswith(TIMED_OUT):
-                    # The file server may have stalled rather than the decoder. The retry reports any read error.
-                    with suppress(OSError):
-                        read_through(file)
-                    result = ask(str(file))
+                result = _ask_patiently(ask, file)
         except FileNotFoundError:
             result = _VANISHED
         return path, result
@@ -331,6 +341,25 @@ def probe_safely(path: str, decode: bool = True) -> Probe:
     return dict(probe_each([path], 0, decode))[path]
 
 
+@cache
+def _decoding_pool(_pid: int) -> _WorkerPool:
+    """Return the workers of one process. A fork, such as a web server's, must not share those of its parent."""
+    # A long-lived fork would keep its parent's locks, sockets and memory.
+    return _WorkerPool(True, _DECODING_SECONDS, probe_file, multiprocessing.get_context("spawn"))
+
+
+def decode_safely(path: Path, function: Callable[[Path, bool], T]) -> T | Probe:
+    """Run a picklable function in place of ``probe_file``. If it crashes or hangs, return a probe that says so.
+
+    The worker is kept for later calls, because forking a process with a model takes longer than decoding a short clip.
+    """
+    if multiprocessing.current_process().daemon:
+        # A DataLoader or Pool worker may not have children.
+        return _guarded_probe(function, str(path), decode=True)
+    pool = _decoding_pool(os.getpid())
+    return _ask_patiently(lambda file: pool.ask(file, function), path.absolute())
+
+
 def run_in_subprocess(script: str, arguments: Sequence[str], seconds: float) -> "subprocess.CompletedProcess[bytes]":
     """Run Python code in a fresh interpreter, without re-importing the main module as :mod:`multiprocessing` does.
 
@@ -352,7 +381,7 @@ def _crashed(status: int) -> Probe:
     return Probe(problem=f"undecodable: the decoder crashed ({cause})", transient=True)
 
 
-def _guarded_probe(probe: ProbeFunction, path: str, decode: bool) -> Probe:
+def _guarded_probe(probe: Callable[[Path, bool], T], path: str, decode: bool) -> T | Probe:
     """Run ``probe``, converting exceptions to failed probes."""
     try:
         return probe(Path(path), decode)
@@ -375,8 +404,8 @@ def _answer_requests(pipe: Connection, decode: bool, seconds: float, probe: Prob
     # Ctrl-C reaches the parent too, which reports it.
     with suppress(EOFError, BrokenPipeError, KeyboardInterrupt):
         while True:
-            path = pipe.recv()
+            path, function = pipe.recv()
             # This ends the worker if a decoder hangs after the parent has died.
             with exit_after(math.ceil(max(seconds, _MAX_TIMEOUT_SECONDS)) + 5):
-                result = _guarded_probe(probe, path, decode)
+                result = _guarded_probe(function or probe, path, decode)
             pipe.send(result)

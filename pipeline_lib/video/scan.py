@@ -8,7 +8,8 @@ This file needs only PyAV and NumPy, because an export ships it.
 """
 
 import math
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import cast
@@ -18,7 +19,14 @@ import numpy as np
 from av.container import InputContainer
 
 from pipeline_lib.video.corruption import asf_size, avi_repeats, ends_early, is_avi, is_mp4, mp4_boxes, read_head
-from pipeline_lib.video.timing import FrameRate, count_unused_bits, main_stream, measure_timing, video_streams
+from pipeline_lib.video.timing import (
+    FrameRate,
+    VideoError,
+    count_unused_bits,
+    main_stream,
+    measure_timing,
+    video_streams,
+)
 
 MIN_START_OFFSET = 0.5
 """Smallest start offset reported, in seconds. After a stream-copy cut, audio starts at once but video starts at the
@@ -30,10 +38,6 @@ _STATES_DURATION = frozenset({"matroska", "flv", "asf", "mxf", "gxf", "nut", "rm
 _TIMED_PACKETS = 128
 # ffmpeg closes larger jumps in the clock of MPEG-TS and MPEG-PS (its option dts_delta_threshold).
 _JUMP_SECONDS = 10.0
-
-
-class VideoError(ValueError):
-    """A video cannot be read as requested."""
 
 
 def first_line(error: Exception) -> str:
@@ -80,6 +84,24 @@ def _is_clearly_fewer(count: int, expected: int) -> bool:
     return count < expected - max(1, expected // 50)
 
 
+def _best_effort_timestamps(frames: Iterable[av.VideoFrame]) -> Iterator[tuple[int | None, av.VideoFrame]]:
+    """Yield each frame with its PTS, or with its DTS if that has failed to increase less often.
+
+    This is libavcodec's ``best_effort_timestamp``, which the ffmpeg command uses and PyAV does not expose.
+    """
+    last_pts = last_dts = -math.inf
+    num_faulty_pts = num_faulty_dts = 0
+    for frame in frames:
+        if frame.pts is not None:
+            num_faulty_pts += frame.pts <= last_pts
+            last_pts = frame.pts
+        if frame.dts is not None:
+            num_faulty_dts += frame.dts <= last_dts
+            last_dts = frame.dts
+        trusts_pts = frame.pts is not None and (frame.dts is None or num_faulty_pts <= num_faulty_dts)
+        yield frame.pts if trusts_pts else frame.dts, frame
+
+
 class StreamScan:
     """One pass over the main video stream of a file. Read ``frames`` to the end, and then call ``result``.
 
@@ -91,7 +113,6 @@ class StreamScan:
 
     Attributes:
         stream: The main video stream.
-        clock: The timestamp that times the frames, ``pts`` or ``dts``.
         sizes: The ``(height, width)`` of all decoded frames.
         errors: An error of the demuxer or the decoder for each error code that has occurred.
 
@@ -121,7 +142,7 @@ class StreamScan:
             self._num_declared = min(self._num_declared, len(self.stream.index_entries))
         self._has_clock_jumps = bool(container.format.flags & cast("int", av.format.Flags.ts_discont.value))
         # AVI stores no presentation times, and MPEG only some.
-        self.clock = "dts" if is_avi(self._head) or self._has_clock_jumps else "pts"
+        self._clock = "dts" if is_avi(self._head) or self._has_clock_jumps else "pts"
 
         self.sizes: set[tuple[int, int]] = set()
         self.errors: dict[int | None, av.FFmpegError] = {}
@@ -171,7 +192,7 @@ class StreamScan:
             self._add_error(error)
 
     def _add_packet(self, packet: av.Packet) -> None:
-        self._packet_ticks.append(getattr(packet, self.clock))
+        self._packet_ticks.append(getattr(packet, self._clock))
         self._last_dts = packet.dts
         if packet.pts is None:
             return
@@ -197,7 +218,7 @@ class StreamScan:
                 self._add_damage(f"frame {self._num_frames} is damaged")
             self._first_frame = self._first_frame or frame
             self.sizes.add((frame.height, frame.width))
-            self._frame_ticks.append(getattr(frame, self.clock))
+            self._frame_ticks.append(getattr(frame, self._clock))
             if has_16_bits(frame):
                 self._unused_bits.add(count_unused_bits(frame))
                 self._decodes_all = True
@@ -214,7 +235,7 @@ class StreamScan:
     def result(self) -> ScanResult:
         """Summarize the frames that have been read. Raise ``VideoError`` if there are none."""
         ticks = self._frame_ticks if self._decodes_all else self._first_packet_ticks()
-        timing = self.frame_rate(ticks)
+        timing = self._frame_rate(ticks)
         fps = timing.fps
         stated = self._stated_fps
         if not self._decodes_all and fps and stated and self._has_field_packets(fps / stated):
@@ -247,7 +268,41 @@ class StreamScan:
             unused_bits=min(self._unused_bits, default=0),
         )
 
-    def frame_rate(self, ticks: list[int | None]) -> FrameRate:
+    def expected_rate(self, container: InputContainer) -> FrameRate:
+        """Predict the frame rate once the first frame is known, from the packets of a second handle of the file."""
+        ticks = []
+        with suppress(av.FFmpegError):
+            for packet in container.demux(container.streams[self.stream.index]):
+                if packet.size and not packet.is_discard:
+                    ticks.append(getattr(packet, self._clock))
+        if self._clock == "pts" and None not in ticks:
+            ticks.sort()
+
+        first_tick = getattr(self.first_frame, self._clock)
+        return self._frame_rate(ticks[ticks.index(first_tick) :] if first_tick in ticks else [])
+
+    def with_end_times(self, frames: Iterable[av.VideoFrame], fps: float) -> Iterator[tuple[float, av.VideoFrame]]:
+        """Yield each frame with the time until which ffmpeg shows it, in seconds since the first frame.
+
+        Args:
+            frames: All frames of this scan.
+            fps: The rate of frames whose duration is unknown.
+        """
+        tick = float(self.stream.time_base or 0)
+        is_pts_unknown = is_avi(self._head)
+        timed = ((frame.dts, frame) for frame in frames) if is_pts_unknown else _best_effort_timestamps(frames)
+
+        end = 0.0
+        start, frame = next(timed)
+        for next_start, next_frame in timed:
+            seconds = 1 / fps if start is None or next_start is None else (next_start - start) * tick
+            is_jump = self._has_clock_jumps and not 0 <= seconds <= _JUMP_SECONDS
+            end += 1 / fps if is_jump else seconds
+            yield end, frame
+            start, frame = next_start, next_frame
+        yield end + (frame.duration * tick if frame.duration and not is_pts_unknown else 1 / fps), frame
+
+    def _frame_rate(self, ticks: list[int | None]) -> FrameRate:
         """Measure the rate of frames with these timestamps. If they are too few, return the rate in the header."""
         stated = (self._stated_fps, float(self.stream.guessed_rate or 0))
         timing = measure_timing(self._intervals(ticks), float(self.stream.time_base or 0), stated)

@@ -10,6 +10,8 @@ THUMBNAIL_SIDE = 64
 """Approximate size, in pixels, of the images that :func:`frame_change` compares."""
 RATE_TOLERANCE = 0.02
 """Relative difference up to which two frame rates, such as 29.97 and 30, count as the same."""
+NEAREST = 0.49
+"""Resampling takes the source frame nearest in time: the last one up to this many frames later. 0.5 would give ties."""
 
 # Resampling fills a pause with one frame, so a video is rejected if a pause exceeds both limits.
 _GAP_SECONDS = 600.0
@@ -25,6 +27,10 @@ _VISIBLE_LEVELS = 6.0
 # Frames dropped here and there give short runs of repeats. A camera with 1 fps, exported at 60, gives the longest.
 _SHORT_RUN = 2
 _LONG_RUN = 60
+
+
+class VideoError(ValueError):
+    """A video cannot be read as requested."""
 
 
 def _has_disposition(stream: Any, name: str) -> bool:

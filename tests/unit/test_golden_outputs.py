@@ -521,7 +521,7 @@ def test_time_inference(videos, tmp_path, monkeypatch):
 
     farneback = Mock(wraps=cv2.calcOpticalFlowFarneback)
     monkeypatch.setattr(cv2, "calcOpticalFlowFarneback", farneback)
-    monkeypatch.setattr(timing, "_cpu_seconds", lambda: farneback.call_count)
+    monkeypatch.setattr(timing, "cpu_seconds", lambda: farneback.call_count)
     frames = FramesSpec(dataset="tiny", frame_format="small", frames=FrameFormat(short_side=32), on_decode_error="keep")
     spec = TimingSpec(evaluations=evaluations, frames={"small": frames})
     networks = timing.time_inference(spec, layout.root)["networks"]

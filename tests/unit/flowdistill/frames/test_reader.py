@@ -8,12 +8,13 @@ import pytest
 from video_corpus import Video, corpus
 
 from flowdistill.frames.joined_files import ObservationReader
-from flowdistill.frames.reader import VideoError, open_video, to_rgb
+from flowdistill.frames.reader import open_video, to_rgb
 from flowdistill.frames.sliding_windows import VideoReader
 from pipeline_lib.config.data import FrameFormat
 from pipeline_lib.video.decode import DecodingOptions, decode_video
 from pipeline_lib.video.ffmpeg import ffmpeg_executable
 from pipeline_lib.video.probe import probe_file
+from pipeline_lib.video.timing import VideoError
 
 DROP = r"select=not(between(t\,5\,8.95))"
 

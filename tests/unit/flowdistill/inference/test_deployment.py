@@ -22,7 +22,6 @@ from small_tree import CLASSES, NUM_SHARDS, frames_of, make_tree, training_spec,
 
 from flowdistill import ClipDataset, UserError, load_model
 from flowdistill.__main__ import main
-from flowdistill.inference import predictor as predictor_module
 from flowdistill.inference import standalone
 from flowdistill.inference.load import average_models
 from pipeline_lib.artifacts.checksums import write_checked_json
@@ -39,6 +38,7 @@ from pipeline_lib.loading.sampling import video_requests
 from pipeline_lib.models.build import build_network
 from pipeline_lib.models.io import save_weights
 from pipeline_lib.tasks.classification.scores import ScoreFile
+from pipeline_lib.video import file_frames
 from pipeline_lib.video.content import write_shard_list
 from pipeline_lib.video.extract_frames import extract_frames
 
@@ -159,9 +159,9 @@ def test_a_model_follows_its_main_protocol_wherever_it_is_taken(lab: Lab, tmp_pa
 def test_an_ensemble_reproduces_its_evaluation(lab: Lab, task: str, second_format: str, average: str, capsys) -> None:
     lab.task = task
     lab.train_ensemble(second_format, average)
-    with patch.object(predictor_module, "decode_file", wraps=predictor_module.decode_file) as decode:
+    with patch.object(file_frames, "decode_safely", wraps=file_frames.decode_safely) as decode:
         assert_close(lab.predicted("both"), lab.evaluated("both"))
-    assert decode.call_count == len(lab.videos) * len({"native", second_format})
+    assert decode.call_count == len(lab.videos)
 
     assert main(["predict", "both", str(lab.videos[0]), "--root", str(lab.layout.root), "--json"]) == 0
     printed = {entry["label"] for entry in json.loads(capsys.readouterr().out)["classes"]}

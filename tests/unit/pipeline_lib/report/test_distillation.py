@@ -29,7 +29,7 @@ MEMBERS = {
 }
 TIMINGS = {
     "device": "one CPU core",
-    "decoding": {"large": 0.1, "small": 0.05},
+    "decoding": {"large": 0.1, "small": 0.05, "large+small": 0.14},
     "networks": {
         "baseline": {"frame_format": "large", "seconds": 0.4},
         "teacher": {"frame_format": "large", "seconds": 2.0},
@@ -90,9 +90,9 @@ def test_distillation_is_credited_only_with_a_gain_over_the_baseline_and_the_con
     assert ("so distillation helped" in summarize(**accuracies).conclusion) == is_credited
 
 
-def test_an_ensemble_pays_for_all_its_networks_and_decodes_each_frame_format_once(summarize):
+def test_an_ensemble_pays_for_all_its_networks_and_decodes_the_video_once(summarize):
     summary = summarize(teacher=80, two_stream=85, control=60)
-    expected = {"student": 560, "baseline": 500, "two_phase": 60, "teacher": 2100, "two_stream": 2500}
+    expected = {"student": 550, "baseline": 500, "two_phase": 60, "teacher": 2100, "two_stream": 2500}
     assert {name: summary.rows[name].milliseconds for name in expected} == pytest.approx(expected)
 
     # The control has not been timed, so it has no point.

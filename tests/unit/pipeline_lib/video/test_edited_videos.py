@@ -9,8 +9,10 @@ from edited_videos import EditedVideo
 from pipeline_lib.config.data import FrameFormat
 from pipeline_lib.config.job_specs import FramesSpec
 from pipeline_lib.video.extract_frames import EncodedVideo, extract_video
+from pipeline_lib.video.file_frames import read_formats
 from pipeline_lib.video.probe import Probe, probe_file
 
+FORMATS = [FrameFormat(short_side=40, fps=20), FrameFormat(short_side=64, fps=30, normalize_contrast=True)]
 # These lose B-frames at their end, or begin with packets that refer to frames before the cut.
 CUTS = [
     EditedVideo("h264", "mov", "seek", 0.36, 2.29, 29.97),
@@ -36,6 +38,11 @@ def check_accepted_only_if_whole(path: Path) -> None:
     assert probe.problem == probe_file(path, decode=False).problem == "", path.name
     assert len(extract(path, probe, FrameFormat()).frames) == probe.num_frames, path.name
 
+    for frame_format, video in zip(FORMATS, read_formats(path, FORMATS), strict=True):
+        stored = extract(path, probe, frame_format)
+        assert (video.source.problem, video.fps) == ("", stored.fps), path.name
+        assert video.read_frames(range(len(video))) == stored.frames, path.name
+
     # An odd length never ends between two packets of an MPEG stream, where nothing would show the loss.
     half = path.with_stem("half")
     half.write_bytes(path.read_bytes()[: path.stat().st_size // 2 | 1])
@@ -51,6 +58,11 @@ def test_a_cut_clip_is_accepted_at_the_rate_of_its_recording(folder: Path, video
     decoded, from_headers = (extract(path, probe_file(path, decode), frame_format) for decode in (True, False))
     assert decoded.fps == pytest.approx(video.fps / 2, rel=0.02)
     assert decoded.frames == from_headers.frames
+
+
+def test_clips_that_were_joined_with_overlapping_timestamps_are_accepted(folder: Path) -> None:
+    video = EditedVideo("h264-8-b-frames", "mov", "head", 0, 1.45, 25, join="demuxer")
+    check_accepted_only_if_whole(video.make(folder))
 
 
 @pytest.mark.slow
