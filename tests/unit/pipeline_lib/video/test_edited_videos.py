@@ -1,13 +1,17 @@
 """Test that a video which was cut or joined without re-encoding is accepted, unless a part of the file is missing."""
 
+import shlex
 from pathlib import Path
 
 import av
 import pytest
 from edited_videos import EditedVideo
 
-from pipeline_lib.config.data import FrameFormat
-from pipeline_lib.config.job_specs import FramesSpec
+from flowdistill.__main__ import main
+from pipeline_lib.config.data import DatasetConfig, FrameFormat
+from pipeline_lib.config.job_specs import FramesSpec, ManifestSpec
+from pipeline_lib.manifest.build import build_manifest
+from pipeline_lib.manifest.summarize import UNUSABLE, read_findings, with_details_command
 from pipeline_lib.video.extract_frames import EncodedVideo, extract_video
 from pipeline_lib.video.file_frames import read_formats
 from pipeline_lib.video.probe import Probe, probe_file
@@ -96,3 +100,21 @@ def test_an_mp4_is_truncated_if_it_lacks_packets_of_its_index(folder: Path) -> N
     path.write_bytes(content)
 
     assert probe_file(path, decode=True).problem.startswith("truncated")
+
+
+def test_the_warning_about_unusable_videos_suggests_a_command_that_lists_them(
+    folder: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    content = CUTS[0].make(folder).read_bytes()
+    (tmp_path / "whole.mov").write_bytes(content)
+    (tmp_path / "half.mov").write_bytes(content[: len(content) // 2])
+    (tmp_path / "list.csv").write_text("path,label\nwhole.mov,a\nhalf.mov,a\n")
+    sources = {"annotations": {"train": str(tmp_path / "list.csv")}, "videos": [str(tmp_path)]}
+    dataset = DatasetConfig(format="table", num_shards=1, validation_fraction=0.0, max_reject_fraction=0.9, **sources)
+    build_manifest(ManifestSpec(name="d", dataset=dataset), tmp_path / "manifest", 1)
+    moved = (tmp_path / "manifest").rename(tmp_path / "new place")
+
+    (finding,) = (finding for finding in read_findings(moved) if finding.check == UNUSABLE)
+    command = with_details_command(finding, moved).advice.split("`")[1]
+    assert main(shlex.split(command)[1:]) == 0
+    assert str(tmp_path / "half.mov") in capsys.readouterr().out

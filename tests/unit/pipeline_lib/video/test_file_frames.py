@@ -7,6 +7,7 @@ from unittest.mock import Mock, patch
 
 import pytest
 from hostile_decoder import hostile_probe
+from known_models import color_meter
 from video_corpus import H264, Video, corpus
 
 from flowdistill.frames import in_memory
@@ -105,3 +106,11 @@ def test_a_worker_is_replaced_after_a_crash_and_not_shared_with_a_fork(tmp_path:
         child.join(120)
         assert child.exitcode == 10
     assert len(read_formats(path, FORMATS)[0]) == 10
+
+
+def test_predict_and_features_warn_about_damage(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    path = CORPUS["cut-0.75.webm"].make(tmp_path)
+    model = color_meter()
+    assert model.predict(path, warn=False).warning.startswith("truncated")
+    model.features(path)
+    assert "truncated" in caplog.text
