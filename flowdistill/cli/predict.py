@@ -115,7 +115,7 @@ def predict(
         float | None,
         _window_option(
             help="Seconds between predictions. For files, this implies --timeline, unless you pass --boxes.",
-            show_default="1, or half a window for a timeline",
+            show_default="1, or a quarter of a window for a timeline",
         ),
     ] = None,
     window: Annotated[

@@ -147,6 +147,8 @@ def run_folder(folder: "DistillFolder", configfiles: list[Path], settings: list[
         # The workflow may have chosen another preset for a cluster.
         plan = folder.plan(configfiles, settings)
         print(f"\n{_publish_results(folder, plan)}")
+        for export in folder.stale_exports():
+            print(f"Warning: {export} holds an earlier model. Run `flowdistill export` again to update it.")
     return status
 
 

@@ -76,27 +76,31 @@ _BACKLOG_STEPS = 8
 # This factor distinguishes 4:3 from 16:9, but tolerates the variation among hand-drawn regions.
 _MAX_ASPECT_FACTOR = 1.25
 _MAX_FACTOR = 1.5
+# A student of spoken digits lost 40% of its accuracy on clips that were padded to 1.5 times their length.
+_MAX_LENGTH_FACTOR = 1.4
 # If the training clips are unknown, a video may be twice as long as a clip of Kinetics.
 _DEFAULT_MAX_SECONDS = 20.0
 
 
-def _limits(clips: TrainingClips, sampled_fps: float | None, span: float | None, is_squeezed: bool) -> Limits:
+def _limits(clips: TrainingClips, needed_fps: float | None, span: float | None, is_squeezed: bool) -> Limits:
     """Derive a model's limits from its training clips and from the way in which it samples a video.
 
     Args:
         clips: The ranges of the training clips.
-        sampled_fps: The rate at which the model takes frames. None if it counts frames at the video's own rate, so
-            that any other rate changes the apparent speed.
+        needed_fps: The lowest rate that has enough frames for the model. None if it counts frames at the video's own
+            rate, so that any other rate changes the apparent speed.
         span: The duration of the network's input in seconds, or None if that is spread over the whole video.
         is_squeezed: Whether frames are resized to a fixed shape, as opposed to being cropped.
     """
     seconds, fps, aspect_ratio = clips.get("seconds"), clips.get("fps"), clips.get("aspect_ratio")
-    bounds = {"max_seconds": seconds.high * _MAX_FACTOR if seconds else max(_DEFAULT_MAX_SECONDS, 2 * (span or 0))}
+    bounds = {
+        "max_seconds": seconds.high * _MAX_LENGTH_FACTOR if seconds else max(_DEFAULT_MAX_SECONDS, 2 * (span or 0))
+    }
     if seconds or span:
-        bounds["min_seconds"] = min(seconds.low if seconds else math.inf, span or math.inf) / 2
+        bounds["min_seconds"] = min(seconds.low / _MAX_FACTOR if seconds else math.inf, (span or math.inf) / 2)
 
-    if sampled_fps:
-        bounds["min_fps"] = min(fps.low if fps else math.inf, sampled_fps) / 2
+    if needed_fps:
+        bounds["min_fps"] = min(fps.low / 2 if fps else math.inf, needed_fps)
     elif fps:
         bounds["min_fps"] = fps.low / _MAX_FACTOR
         bounds["max_fps"] = fps.high * _MAX_FACTOR
@@ -211,14 +215,15 @@ class ClipAdapter(Adapter):
         span = None
         if sampling.spacing == "stride":
             rate = sampling.fps or format_fps
-            sampled_fps = rate and rate / sampling.stride
+            needed_fps = rate and 0.5 * rate / sampling.stride
             span = self.clip_seconds(clips["fps"].high if "fps" in clips else self.default_fps)
         elif sampling.frame_offset:
-            sampled_fps = format_fps and format_fps / sampling.frame_offset
+            # Accuracy drops soon after the frames are further apart than those of a pair.
+            needed_fps = format_fps and 0.8 * format_fps / sampling.frame_offset
         else:
             seconds = clips["seconds"].median if "seconds" in clips else _DEFAULT_MAX_SECONDS
-            sampled_fps = sampling.num_frames / seconds
-        return _limits(clips, sampled_fps, span, is_squeezed=self.frame_format.square or sampling.resize is not None)
+            needed_fps = 0.5 * sampling.num_frames / seconds
+        return _limits(clips, needed_fps, span, is_squeezed=self.frame_format.square or sampling.resize is not None)
 
     def clip_seconds(self, fps: float) -> float:
         """Return the duration of a clip with a fixed stride, if it is taken from frames at this rate."""
@@ -365,7 +370,7 @@ class ViewAdapter(Adapter):
         }
         if config.aspect_ratios:
             clips["aspect_ratio"] = Range(*np.percentile(config.aspect_ratios, [0, 50, 100]).tolist())
-        return _limits({**clips, **self.training_clips}, 1 / PAIR_SECONDS, span=None, is_squeezed=True)
+        return _limits({**clips, **self.training_clips}, 0.5 / PAIR_SECONDS, span=None, is_squeezed=True)
 
     def window(self, fps: float) -> float:
         """Return the duration of a typical training video, but at least that of two frames."""

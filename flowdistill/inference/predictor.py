@@ -16,6 +16,7 @@ from flowdistill.frames.durations import measure
 from flowdistill.frames.in_memory import encode_frames, read_file, to_uint8, warn_if_flat
 from flowdistill.frames.reader import MAX_MISSING_FRACTION, missing_fraction
 from flowdistill.frames.sliding_windows import describe_missing
+from flowdistill.frames.views import STEPS_PER_WINDOW
 from flowdistill.inference.adapters import Adapter, EventAdapter
 from flowdistill.inference.averaging import average_members
 from flowdistill.inference.export import LoadedWeights, export_model
@@ -241,7 +242,7 @@ class Predictor:
     def timeline(self, video: VideoFile | Observation, **options: Any) -> Timeline:
         """Locate the actions in a video file of any length.
 
-        A clip classifier scores sliding windows, and its probabilities are interpolated between their centers. Only the
+        A clip classifier scores sliding windows, and each moment gets the average of those that contain it. Only the
         frames of one window are kept in memory.
 
         Args:
@@ -278,7 +279,7 @@ class Predictor:
             video: A video, or a list of observations such as :func:`flowdistill.read_observations` returns.
             regions: For a video, named rectangles such as one per arena. By default, the whole frame is scored.
             window: For a clip classifier, the seconds per window. Defaults to the span of a training clip.
-            every: For a clip classifier, the seconds between windows. Defaults to half a window.
+            every: For a clip classifier, the seconds between windows. Defaults to a quarter of a window.
             num_clips: As in :meth:`stream`.
             num_crops: As in :meth:`predict`.
             cache: A folder in which an event detector caches finished windows, so that an interrupted call can resume.
@@ -365,7 +366,7 @@ class Predictor:
             source: The frames in the format of the first member.
             protocols: The clips that each member takes from a window.
             window: The window length in seconds, or None for the longest of the members' defaults.
-            every: Seconds between predictions, or None for half a window.
+            every: Seconds between predictions, or None for a quarter of a window.
             cover_all: Whether every frame should be part of a window, as in a timeline.
         """
         adapters = [member.adapter for member in self.members]
@@ -378,7 +379,7 @@ class Predictor:
         by_rate = sorted(streams.values(), key=lambda stream: stream.fps)
         slowest = by_rate[0]
         length = max(1, round(window * slowest.fps))
-        step = max(1, round((every or window / 2) * slowest.fps))
+        step = max(1, round((every or window / STEPS_PER_WINDOW) * slowest.fps))
         if cover_all and step > length:
             logger.warning(f"Windows of {window:.3g} s every {every:g} s leave gaps, in which actions can be missed.")
 

@@ -195,6 +195,8 @@ def main() -> int:
     arguments = parser.parse_args()
     if arguments.top is not None and arguments.top < 1:
         parser.error("--top must be at least 1")
+    if any(path.suffix.lower() == ".csv" for path in arguments.videos):
+        parser.error("a table of clips needs `flowdistill predict`. Pass videos, folders or a .txt list instead")
 
     classifier = Classifier()
     suffixes = classifier.networks[0].config.video_suffixes

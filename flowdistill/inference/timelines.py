@@ -8,6 +8,7 @@ import numpy as np
 
 from flowdistill.frames.joined_files import ObservationReader
 from flowdistill.frames.sliding_windows import Timing
+from flowdistill.inference.averaging import average_members
 from flowdistill.inference.prediction import Prediction
 from flowdistill.inference.video import boxes_of
 from flowdistill.temporal.events import Span
@@ -54,7 +55,9 @@ def frame_timeline(
 
 
 def window_timeline(observation: Observation, timing: Timing, predictions: Sequence[Prediction]) -> Timeline:
-    """Interpolate between the centers of a clip classifier's windows, since it has no temporal model.
+    """Average the logits of all windows that contain each moment, since a clip classifier has no temporal model.
+
+    A window that straddles two actions often gets a third class, which would otherwise become a brief event.
 
     Args:
         observation: What was scored.
@@ -71,13 +74,27 @@ def window_timeline(observation: Observation, timing: Timing, predictions: Seque
     if abs(timing.duration - end) > window / 2:
         timing = timing._replace(duration=end)
 
-    centers = np.array([prediction.second for prediction in scored]) - window / 2
-    probabilities = np.stack([prediction.probabilities for prediction in scored], dtype=np.float32)
-    unfamiliar = np.array([bool(prediction.unfamiliar) for prediction in scored])
     first = scored[0]
+    multi_label = first.thresholds is not None
+    ends = np.array([prediction.second for prediction in scored])
+    edges = np.unique(np.round([ends - window, ends], 6))
+
+    times = []
+    probabilities = []
+    unfamiliar = []
+    for second in (edges[:-1] + edges[1:]) / 2:
+        covering = scored[slice(*np.searchsorted(ends, [second, second + window]))]
+        if not covering:
+            continue
+        scores = [prediction.probabilities[None] for prediction in covering]
+        times.append(second)
+        probabilities.append(average_members(scores, [1] * len(scores), "logits", False, multi_label))
+        unfamiliar.append(np.mean([bool(prediction.unfamiliar) for prediction in covering]) > 0.5)
+
+    rows = np.array(probabilities, np.float32), np.array(unfamiliar)
     return replace(
-        frame_timeline(observation, timing, first.classes, centers, (probabilities, unfamiliar)),
-        multi_label=first.thresholds is not None,
+        frame_timeline(observation, timing, first.classes, np.array(times), rows),
+        multi_label=multi_label,
         threshold=first.thresholds or Timeline.threshold,
         warning=first.warning,
         has_familiarity=first.unfamiliar is not None,

@@ -6,11 +6,13 @@ default student, and ``FOLDER/baseline`` names another model.
 
 import logging
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from flowdistill.runs.layout import FUSION
 from flowdistill.runs.trust import check_plugins
 from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.config.data import MissingDataError
@@ -169,6 +171,20 @@ class DistillFolder:
         self.warn_if_stale()
         replicate = self.plan().replicate(*self.replicate())
         return replicate.scores(replicate.entry.protocols[0])
+
+    def stale_exports(self) -> list[Path]:
+        """List the exports in the folder that hold a network which has since been trained again."""
+        from pipeline_lib.artifacts.provenance import read_metadata
+
+        stale = set()
+        for path in self.path.glob(f"export*/**/{FUSION}"):
+            with suppress(UserError, KeyError):
+                exported = read_metadata(path)
+                spec = exported["specification"]
+                current = read_metadata(self.layout.weights(spec["experiment"], spec["split"], spec["seed"]))
+                if current["provenance"]["content"] != exported["provenance"]["content"]:
+                    stale.add(self.path / path.relative_to(self.path).parts[0])
+        return sorted(stale)
 
     def warn_if_stale(self, split: int | None = None, seed: int | None = None) -> None:
         """Log a warning if the named model does not match the folder's configuration, its videos or the code."""

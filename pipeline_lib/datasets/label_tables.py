@@ -143,7 +143,8 @@ class LabelTable:
         self.units = self._time_units()
         self._label_columns = [self.columns["label"]] if "label" in self.columns else []
         chosen = [name for name in header if name in classes and name.lower() not in self.columns.values()]
-        binary = self._binary_columns(header, chosen) if chosen or not self._label_columns else []
+        lacks_labels = needs_labels and not self._label_columns
+        binary = self._binary_columns(header, chosen) if chosen or lacks_labels else []
         for name in header:
             if _LABEL_COLUMN.fullmatch(name) and name not in binary and "label" not in mapping:
                 self._label_columns.append(name.lower())

@@ -5,6 +5,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from pipeline_lib.artifacts.layout import Layout
+from pipeline_lib.artifacts.manifest_summary import read_summary
 from pipeline_lib.artifacts.tables import read_table
 from pipeline_lib.config.distillations import DEFAULT_MODEL
 from pipeline_lib.config.job_specs import ReportSpec
@@ -84,9 +85,11 @@ def _wrap_command(command: str) -> str:
 def model_commands(report: Report, result: Result, videos: Path | None = None) -> list[str]:
     """Suggest running a result's first model, by default on a video that it was evaluated on, and exporting it."""
     replicate = result.replicates[0]
-    if videos is None:
-        manifest = read_table(report.layout.manifest(result.dataset), ["id", "path"]).to_pandas().set_index("id")
-        videos = manifest["path"].get(PredictionsFile(replicate.predictions).ids[0], "VIDEO")
+    manifest = read_table(report.layout.manifest(result.dataset), ["id", "path", "start"]).to_pandas().set_index("id")
+    example = manifest.reindex(PredictionsFile(replicate.predictions).ids[:1], columns=["path", "start"]).dropna(axis=1)
+    video = example["path"].item() if "path" in example else "VIDEO"
+    # Kinetics also lists times, but its files are already trimmed.
+    is_segment = "start" in example and read_summary(report.layout.summary(result.dataset)).format != "kinetics"
 
     model: str | Path | None = suggested_folder()
     options: list[str | Path] = []
@@ -103,5 +106,9 @@ def model_commands(report: Report, result: Result, videos: Path | None = None) -
         for source in plugin_sources(*(module for name in networks for module in plugin_modules("model", name))):
             options += ["--plugin", source]
 
-    predict = suggest("predict", model, str(videos), *options, with_config=False)
-    return [predict, suggest("export", model, *options, with_config=False)]
+    commands = []
+    if videos or not is_segment:
+        commands.append(suggest("predict", model, str(videos or video), *options, with_config=False))
+    if is_segment:
+        commands.append(suggest("predict", model, video, "--timeline", *options, with_config=False))
+    return [*commands, suggest("export", model, *options, with_config=False)]

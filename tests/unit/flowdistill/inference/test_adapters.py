@@ -158,8 +158,8 @@ def test_unsupported_options_are_refused(clock_model, tmp_path):
 @pytest.mark.parametrize(
     ("training", "check", "accepted", "unusual"),
     [
-        ({"window": 2.0}, "seconds", [0.5, 6], [0.4, 6.1]),
-        ({"training_clips": {"seconds": (1, 2, 8)}}, "seconds", [0.5, 12], [0.4, 12.1]),
+        ({"window": 2.0}, "seconds", [0.7, 5.6], [0.6, 5.7]),
+        ({"training_clips": {"seconds": (1, 2, 8)}}, "seconds", [0.7, 11.2], [0.6, 11.3]),
         ({"aspect_ratios": (1.5, 2.0)}, "aspect_ratio", [1.2, 1.7, 2.5], [1.1, 2.6]),
         ({"fps": 9.0}, "fps", [None, 4.5, 60], [4.4]),
         ({"fps": 60.0}, "fps", [7], [6.9]),
@@ -212,6 +212,13 @@ def test_missing_time_has_no_events_and_is_not_unfamiliar(clock_model, finds_eve
         # Without evidence the prior remains, in which three of the four states belong to the event.
         np.testing.assert_allclose(timeline.probabilities[30:42, 1], 0.75, atol=1e-5)
         assert timeline.probabilities[25, 1] > 0.9
+
+
+def test_a_timeline_averages_all_windows_that_contain_a_moment_up_to_the_last_frame(clock_model, tmp_path):
+    video = record(tmp_path / "a.mkv", FRAMES[:41])
+    timeline = clock_model().timeline(video, window=1.6, every=1.6)
+    # The windows are centered at 0.8, 2.4 and 3.3 s, and the last two overlap around 2.85 s.
+    assert_shows(timeline.probabilities[[0, 28, 40]], [0.8, 2.85, 3.3])
 
 
 def test_a_classifier_skips_stream_windows_with_more_than_a_quarter_missing(clock_model, tmp_path):

@@ -15,7 +15,7 @@ import torch
 from ffmpeg_command import ffmpeg
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from known_models import color_meter
+from known_models import color_meter, record
 from model_card import run_script
 from scipy.special import expit, softmax
 from small_tree import CLASSES, NUM_SHARDS, frames_of, make_tree, training_spec, with_tiny_model, write_video
@@ -35,6 +35,7 @@ from pipeline_lib.config.objectives import Classification
 from pipeline_lib.evaluation.ensemble import evaluate_ensemble
 from pipeline_lib.evaluation.evaluate import evaluate
 from pipeline_lib.loading.sampling import video_requests
+from pipeline_lib.loading.training_clips import summarize_clips
 from pipeline_lib.models.build import build_network
 from pipeline_lib.models.io import save_weights
 from pipeline_lib.tasks.classification.scores import ScoreFile
@@ -205,6 +206,23 @@ def test_an_ensemble_streams_and_embeds_with_the_frame_format_of_each_member() -
             needs_one_network()
     with pytest.raises(UserError, match="classes"):
         average_models([members[0], color_meter(classes=("green", "red", "blue"))])
+
+
+def test_an_ensemble_has_a_timeline_and_the_strictest_limits_of_its_members(tmp_path: Path) -> None:
+    members = [color_meter({"spacing": "segments"}), color_meter(frame_format=FORMATS["slow"])]
+    members[0].adapter.training_clips = summarize_clips([1.0] * 50 + [60.0], [10], [1.5])
+    ensemble = average_models(members)
+    frames = np.repeat(200 * np.eye(3, dtype=np.uint8), 10, axis=0)[:, None, None].repeat(32, 1).repeat(48, 2)
+    video = record(tmp_path / "colors.mkv", frames)
+
+    events = ensemble.timeline(video).events
+    assert [event.label for event in events] == ["red", "green", "blue"]
+    assert_close([event.end for event in events], [1, 2, 3], atol=0.11)
+    assert ensemble.predict(video).warning and not members[1].predict(video).warning
+    assert ensemble.predict(frames[:4], fps=4).warning and not members[0].predict(frames[:4], fps=4).warning
+
+    middle = ensemble.predict(video, segment=(1, 2))
+    assert middle.labels[0][0] == "green" and not middle.warning
 
 
 def test_a_dataset_refuses_shards_with_other_settings_than_the_model(lab: Lab) -> None:
