@@ -8,7 +8,6 @@ import numpy as np
 
 from flowdistill.frames.joined_files import ObservationReader
 from flowdistill.frames.sliding_windows import Timing
-from flowdistill.inference.averaging import average_members
 from flowdistill.inference.prediction import Prediction
 from flowdistill.inference.video import boxes_of
 from flowdistill.temporal.events import Span
@@ -55,7 +54,7 @@ def frame_timeline(
 
 
 def window_timeline(observation: Observation, timing: Timing, predictions: Sequence[Prediction]) -> Timeline:
-    """Average the logits of all windows that contain each moment, since a clip classifier has no temporal model.
+    """Average a clip classifier's probabilities over all windows that contain each moment.
 
     A window that straddles two actions often gets a third class, which would otherwise become a brief event.
 
@@ -86,9 +85,8 @@ def window_timeline(observation: Observation, timing: Timing, predictions: Seque
         covering = scored[slice(*np.searchsorted(ends, [second, second + window]))]
         if not covering:
             continue
-        scores = [prediction.probabilities[None] for prediction in covering]
         times.append(second)
-        probabilities.append(average_members(scores, [1] * len(scores), "logits", False, multi_label))
+        probabilities.append(np.mean([prediction.probabilities for prediction in covering], axis=0))
         unfamiliar.append(np.mean([bool(prediction.unfamiliar) for prediction in covering]) > 0.5)
 
     rows = np.array(probabilities, np.float32), np.array(unfamiliar)

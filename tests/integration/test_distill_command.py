@@ -83,7 +83,7 @@ def test_a_table_gives_a_student_that_is_deployed_moved_and_updated(folder: Path
     flowdistill(folder, *export)
     held_out = pd.read_csv(folder / "run/held_out.csv")
     videos = [os.path.normpath(folder / "run" / video) for video in held_out["video"]]
-    exported = subprocess.check_output([sys.executable, "run/export/predict.py", predict[2]], cwd=folder, text=True)
+    exported = subprocess.check_output([sys.executable, "run/export/predict.py", *videos], cwd=folder, text=True)
     scores = ScoreFile(folder / "run/output/evaluations/distill_mine_student/1-0/twelve_views_test/scores.h5")
     expected = [softmax(clips.logits, axis=1).mean(axis=0) for clips in scores.clips(scores.ids)]
     for source, tolerance in ((folder / "predictions.csv", 0.001), (io.StringIO(exported), 0.01)):

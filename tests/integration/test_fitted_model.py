@@ -114,7 +114,7 @@ def test_unrelated_videos_are_marked_unfamiliar(tmp_path: Path, capsys: pytest.C
     output = tmp_path / "out.csv"
     assert main(["predict", "run", str(tmp_path), "clips/train", "--top", "1", "-o", str(output)]) == 0
     assert list(pd.read_csv(output)["unfamiliar"]) == [True] * 3 + [False] * 28
-    assert sorted(re.findall(r"(\w+)\.mp4", capsys.readouterr().err)) == ["blue", "pattern", "still"]
+    assert re.search(r"blue\.mp4: unfamiliar.* 2 more", capsys.readouterr().err)
 
 
 def test_a_moved_backbone_can_be_named_and_a_changed_one_is_refused(
@@ -159,8 +159,8 @@ def test_features_over_time_match_the_features_of_each_window(predictor: Predict
 def test_too_few_frames_or_a_low_frame_rate_get_a_warning(
     predictor: Predictor, num_frames: int, fps: int, warns: bool, caplog: pytest.LogCaptureFixture
 ) -> None:
-    predictor.predict(frames_of(LABELS[0], 0)[:num_frames], fps=fps)
-    assert ("but a typical" in caplog.text or "but the training videos" in caplog.text) == warns
+    warning = predictor.predict(frames_of(LABELS[0], 0)[:num_frames], fps=fps).warning
+    assert bool(warning) == warns and all(part in caplog.text for part in warning.split("; "))
 
 
 def test_no_option_is_ignored_and_no_user_file_is_overwritten(tmp_path: Path) -> None:

@@ -41,6 +41,8 @@ class Clock(FrozenEncoder):
 """
 FEATURE = FeatureSpec(encoder="probe", view="probe", output="second", head=HeadOptions(tolerance=1.0))
 WINDOW = 1.6
+# Over this span, the mean of a classifier's probabilities is close to the probability at the center.
+SHORT_WINDOW = 0.8
 ONSET = 3.0
 UNFAMILIAR_AFTER = 4.4
 FRAMES = clock_frames(64)
@@ -114,7 +116,7 @@ def test_each_class_of_a_multi_label_model_has_its_own_sigmoid_and_threshold(clo
     prediction = model.predict(FRAMES[28:44])
     np.testing.assert_allclose(prediction.probabilities, expit([-1.2, 0.6]), atol=0.02)
     assert [name for name, _ in prediction.labels] == ["background"]
-    (event,) = model.timeline(record(tmp_path / "a.mkv", FRAMES)).events
+    (event,) = model.timeline(record(tmp_path / "a.mkv", FRAMES), window=SHORT_WINDOW).events
     assert event.start == ONSET + 1
 
 
@@ -181,7 +183,9 @@ def test_a_stream_warns_about_the_region_with_an_unusual_shape(clock_model, capl
 @both_kinds
 def test_a_timeline_uses_playback_time_in_each_region(clock_model, finds_events, tmp_path, caplog):
     video = record(tmp_path / "a.mkv", TWO_ARENAS, delay=15)
-    forward, backward = clock_model(finds_events).timelines(video, REGIONS)
+    forward, backward = clock_model(finds_events).timelines(
+        video, REGIONS, window=None if finds_events else SHORT_WINDOW
+    )
     assert (forward.region, backward.region, forward.video) == ("forward", "backward", str(video))
     assert (forward.start, forward.seconds) == pytest.approx((1.5, 7.9))
     assert [event[:3] for event in forward.events] == [("late", 1.5 + ONSET, 7.9)]

@@ -1,0 +1,325 @@
+"""Run the same checks on every kind of clip classifier and on its export, as scikit-learn does with its estimators.
+
+The models are trained by the real commands, on segments of recordings. To cover a new kind, add it to ``MODELS``. What
+only models from ``fit`` can do is listed in docs/using.md.
+"""
+
+import re
+import shlex
+import shutil
+import tracemalloc
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import cache
+from pathlib import Path
+
+import numpy as np
+import pandas as pd
+import pytest
+from ffmpeg_command import ffmpeg
+from model_card import run_script
+from scipy.special import expit, softmax
+from small_fit import CLASSES, flowdistill, square_frames, write_video
+
+from flowdistill import Predictor, Region, UserError, load_model
+from flowdistill.__main__ import main
+from flowdistill.runs.distill_folder import DistillFolder
+from pipeline_lib.models.io import load_weights, save_weights
+from pipeline_lib.tasks.classification.scores import ScoreFile
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]
+
+MODELS = {"fit": "run", "student": "d3d", "s3dg": "d3d/baseline"}
+SECONDS = 0.8
+FRAMES = 12
+# With this preset, the student's members differ in their frame formats and in how they sample frames.
+DISTILLATION = {
+    "preset": "gpu",
+    "model": {"name": "s3dg_slim", "options": {"depth_multiplier": 0.0625, "min_depth": 4}},
+    "init_from": "random",
+    "overrides": {
+        "steps": 4,
+        "global_batch_size": 2,
+        "micro_batch_size": 2,
+        "precise_bn_batches": 8,
+        "schedule": {"warmup_steps": 1, "lr": 0.02},
+    },
+    "motion_overrides": {"steps": 20},
+}
+UNSUITABLE = {
+    "too long": "tpad=start_mode=clone:stop_mode=clone:start_duration=1:stop_duration=1",
+    "too short": "trim=end_frame=3",
+    "low frame rate": "fps=5",
+    "too wide": "scale=288:72,setsar=1",
+    "too narrow": "scale=48:96,setsar=1",
+}
+SUITABLE = {"same": "null", "larger": "scale=192:144", "faster camera": "fps=30"}
+
+
+@dataclass
+class Model:
+    """A trained model in the project ``folder``. ``path`` is what the user passes to a command."""
+
+    kind: str
+    folder: Path
+    path: Path
+    export: Path
+    predictor: Predictor
+
+    def run(self, *arguments: object, status: int = 0) -> None:
+        assert main(["predict", str(self.path), *map(str, arguments), "--threads", "1"]) == status
+
+    def table(self, *arguments: object, status: int = 0) -> pd.DataFrame:
+        self.run(*arguments, "-o", "out.csv", status=status)
+        return pd.read_csv("out.csv", dtype=str, keep_default_na=False)
+
+
+def recording(seed: int) -> np.ndarray:
+    """Render four actions in a row: falling and rising in white, and then in red."""
+    colors = (230, 230, 230), (250, 30, 30)
+    return np.concatenate([square_frames(label, seed, color) for color in colors for label in CLASSES])
+
+
+def train(folder: Path, multi_label: bool) -> None:
+    rows = []
+    for take in range(7):
+        write_video(folder / f"videos/{take}.mp4", recording(take))
+        for number, label in enumerate(CLASSES * 2):
+            labels = f"{label}|red" if multi_label and number > 1 else label
+            times = round(number * SECONDS, 1), round((number + 1) * SECONDS, 1)
+            rows.append((f"videos/{take}.mp4", labels, *times, "train" if take else "test"))
+    table = pd.DataFrame(rows, columns=["path", "label", "start", "end", "subset"])
+    table.to_csv(folder / "labels.csv", index=False)
+    table.replace("test", "validation").to_csv(folder / "distill.csv", index=False)
+
+    flowdistill(folder, "fit", "labels.csv", "-o", "run", "--kind=clips", "--backbone=none", "--cores=1")
+    settings = DISTILLATION | {"objective": {"multi_label": multi_label}}
+    options = [f"--set=distillations.mine.{key}={value}" for key, value in settings.items()]
+    options += ["--set=recipes.motion_fisher.min_steps=8", "--set=recipes.motion_fisher.epochs=1"]
+    (folder / "screen.txt").write_text(
+        flowdistill(folder, "distill", "distill.csv", "-o", "d3d", *options, "--cores=1")
+    )
+    for kind, name in MODELS.items():
+        load_model(folder / name).export(folder / "exports" / kind, pytorch=False)
+
+
+@pytest.fixture(scope="module")
+def trained(tmp_path_factory: pytest.TempPathFactory) -> Callable[[str], Path]:
+    @cache
+    def project(labels: str) -> Path:
+        folder = tmp_path_factory.mktemp(labels)
+        train(folder, labels == "multi_label")
+        return folder
+
+    return project
+
+
+@pytest.fixture(params=["single_label", "multi_label"])
+def project(request: pytest.FixtureRequest, trained, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    monkeypatch.chdir(tmp_path)
+    return trained(request.param)
+
+
+@pytest.fixture(params=[*MODELS, *(f"{kind}_export" for kind in MODELS)])
+def model(request: pytest.FixtureRequest, project: Path) -> Model:
+    kind = request.param.removesuffix("_export")
+    export = project / "exports" / kind
+    path = project / MODELS[kind] if kind == request.param else export
+    return Model(kind, project, path, export, load_once(path))
+
+
+load_once = cache(load_model)
+once_per_kind = pytest.mark.parametrize("model", MODELS, indirect=True)
+
+
+@pytest.fixture(scope="module")
+def footage(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    folder = tmp_path_factory.mktemp("footage")
+    clip = write_video(tmp_path_factory.mktemp("source") / "clip.mp4", square_frames("rise", 50))
+    for name, filters in (SUITABLE | UNSUITABLE).items():
+        ffmpeg("-i", clip, "-vf", filters, "-qp", 0, folder / f"{name}.mp4")
+    (folder / "broken.mp4").write_bytes(clip.read_bytes()[:500])
+    ffmpeg("-i", clip, "-c", "copy", "-movflags", "faststart", folder / "cut.mp4")
+    (folder / "cut.mp4").write_bytes((folder / "cut.mp4").read_bytes()[:-200])
+    return folder
+
+
+def evaluated(model: Model) -> np.ndarray:
+    """Return the evaluation's probabilities for the four actions of the held-out recording."""
+    if model.kind == "fit":
+        return pd.read_csv(model.folder / "run/held_out.csv").sort_values("start").filter(like="probability_").values
+    (path,) = model.folder.glob(f"d3d/output/evaluations/*_{model.kind.replace('s3dg', 'baseline')}/1-0/*/scores.h5")
+    scores = ScoreFile(path)
+    logits = np.stack([clips.logits for clips in scores.clips(sorted(scores.ids))])
+    return (expit(logits) if "red" in scores.classes else softmax(logits, axis=-1)).mean(axis=1)
+
+
+def test_the_held_out_table_gets_the_probabilities_of_the_evaluation(model: Model) -> None:
+    table = model.table(model.folder / MODELS[model.kind].partition("/")[0] / "held_out.csv", "--top=3")
+    predicted = table.pivot(index="start", columns="label", values="probability").astype(float)
+    expected = evaluated(model)
+    assert np.ptp(expected, axis=0).max() > 0.002
+    np.testing.assert_allclose(predicted, expected, atol=2e-4)
+    assert not any(table["warning"])
+
+
+def test_unsuitable_and_unreadable_videos_are_flagged(model: Model, footage: Path, capsys) -> None:
+    copies = [shutil.copy(footage / "too long.mp4", f"copy{number}.mp4") for number in range(2)]
+    table = model.table(footage, *copies, "--top=1", status=1)
+    table.index = [Path(video).stem for video in table["video"]]
+    messages = capsys.readouterr().err
+
+    assert table.loc["broken", "problem"] and not table.loc["broken", "label"]
+    assert not any(table.loc[list(SUITABLE), "warning"])
+    for reason in UNSUITABLE:
+        warning = table.loc[reason, "warning"]
+        assert warning.startswith(reason) and messages.count(warning) == 1
+    assert table.loc["copy1", "warning"] and table.loc["cut", "warning"]
+    assert bool(table.loc["same", "unfamiliar"]) == (model.kind == "fit")
+
+
+def test_frames_in_memory_and_streams_are_flagged_too(model: Model, footage: Path, caplog) -> None:
+    frames = recording(50)
+    assert not model.predictor.predict(frames[:FRAMES], fps=15).warning
+    for prediction in (
+        model.predictor.predict(frames, fps=15),
+        next(model.predictor.stream(iter(frames[::3]), fps=5)),
+        next(model.predictor.stream(iter(frames), fps=15, window=3)),
+    ):
+        assert prediction.warning and prediction.warning in caplog.text
+    assert all(model.table(footage / "low frame rate.mp4", "--timeline")["warning"])
+
+
+@once_per_kind
+def test_the_exported_script_prints_the_table_of_predict(model: Model, footage: Path) -> None:
+    assert (model.export / "predict.py").read_bytes() == (model.folder / "exports/fit/predict.py").read_bytes()
+    tables = model.table(footage, status=1), pd.DataFrame(run_script(model.export, footage, status=1))
+    for table in tables:
+        table["problem"] = table["problem"] != ""
+        table["probability"] = pd.to_numeric(table["probability"])
+    pd.testing.assert_frame_equal(*tables, atol=5e-3 if model.kind == "fit" else 2e-4)
+
+
+@once_per_kind
+def test_the_model_card_states_the_ranges_and_the_runtime(model: Model) -> None:
+    card = (model.export / "README.md").read_text("utf-8")
+    assert all(text in card for text in ("0.8 to 0.8", "15 to 15", "| 1.3", "ONNX Runtime 1."))
+
+
+def test_a_timeline_and_a_stream_classify_each_action_of_a_recording(model: Model) -> None:
+    video = model.folder / "videos/0.mp4"
+    windows = list(model.predictor.stream(video, every=SECONDS))
+    assert [window.second for window in windows] == pytest.approx(SECONDS * np.arange(1, 5))
+    streamed = np.array([window.probabilities for window in windows])
+    # The student's contrast normalization adapts over time, so it differs a little between a clip and a recording.
+    np.testing.assert_allclose(streamed, evaluated(model), atol=0.1 if model.kind == "student" else 1e-3)
+
+    outputs = [f"--output=out{suffix}" for suffix in (".boris", ".vtt", ".html", ".mp4")]
+    events = model.table(video, "--timeline", "--every", SECONDS, *outputs, "--probabilities=p.csv", "--summary=s.csv")
+    assert all(Path(option.partition("=")[2]).stat().st_size for option in outputs)
+    assert "warning" not in events and all(events["unfamiliar"]) == (model.kind == "fit")
+    frames = pd.read_csv("p.csv")
+    for column, name in enumerate(model.predictor.classes):
+        expected = np.interp(np.arange(4 * FRAMES) + 0.5, (np.arange(4) + 0.5) * FRAMES, streamed[:, column])
+        np.testing.assert_allclose(frames[name], expected, atol=2e-4)
+    for number, window in enumerate(windows):
+        second = (number + 0.5) * SECONDS
+        is_active = (pd.to_numeric(events["start"]) < second) & (pd.to_numeric(events["end"]) > second)
+        assert set(events["label"][is_active]) - {"background"} == {label for label, _ in window.labels}
+
+
+def test_regions_are_scored_separately_and_missing_time_is_not(model: Model) -> None:
+    write_video(Path("both.mp4"), np.concatenate([recording(1), recording(0)], axis=2))
+    ffmpeg("-i", "both.mp4", "-vf", "select='not(between(n,24,35))'", "-fps_mode", "passthrough", "-qp", 0, "gap.mp4")
+    regions = [Region("left", 0, 0, 96, 72), Region("right", 96, 0, 96, 72)]
+    _, right = model.predictor.timelines("gap.mp4", regions, every=SECONDS)
+
+    np.testing.assert_allclose(right.probabilities[0], evaluated(model)[0], atol=1e-3)
+    assert right.missing == ((1.6, 2.4),) and not right.active[24:36].any() and not right.warning
+
+
+@once_per_kind
+@pytest.mark.parametrize("project", ["single_label"], indirect=True)
+def test_a_timeline_does_not_keep_the_frames(model: Model) -> None:
+    peaks = []
+    for repeats in (3, 3, 30):
+        video = write_video(Path(f"{repeats}.mp4"), np.tile(recording(0), (repeats, 1, 1, 1)))
+        tracemalloc.start()
+        model.predictor.timeline(video, every=8)
+        peaks.append(tracemalloc.get_traced_memory()[1])
+        tracemalloc.stop()
+    # Even as a JPEG, a frame takes more than 1,500 bytes.
+    assert (peaks[2] - peaks[1]) / (27 * 4 * FRAMES) < 500
+
+
+@once_per_kind
+def test_an_interrupted_command_repeats_only_unfinished_and_changed_videos(model: Model, monkeypatch) -> None:
+    for name in "abc":
+        write_video(Path(f"{name}.mp4"), recording(ord(name)))
+    Path("clips.csv").write_text("path,start,end\na.mp4,0,0.8\nb.mp4,0,0.8\nc.mp4,0,0.8\na.mp4,0.8,1.6\n")
+    predict = Predictor.predict
+    calls = []
+
+    def interrupt_once(self: Predictor, video: str, **options: object) -> object:
+        calls.append(video[0])
+        if len(calls) == 3:
+            raise KeyboardInterrupt
+        return predict(self, video, **options)
+
+    monkeypatch.setattr(Predictor, "predict", interrupt_once)
+    with pytest.raises(KeyboardInterrupt):
+        model.table("clips.csv", "--top=1")
+    write_video(Path("b.mp4"), recording(0))
+    table = model.table("clips.csv", "--top=1")
+    assert calls[3:] == list("bca") and list(table["start"]) == ["0.0", "0.0", "0.0", "0.8"]
+    assert float(table["probability"][1]) == pytest.approx(evaluated(model)[0].max(), abs=2e-4)
+
+
+@once_per_kind
+def test_no_output_replaces_the_labels_or_another_file_of_the_user(model: Model, footage: Path) -> None:
+    labels = model.folder / ("labels.csv" if model.kind == "fit" else "distill.csv")
+    Path("clips.csv").write_text(f"path\n{footage}/same.mp4\n")
+    for output in (labels, "clips.csv"):
+        model.run("clips.csv", "-o", output, status=2)
+
+    Path("README.md").write_text("mine")
+    with pytest.raises(UserError, match="README"):
+        model.predictor.export(".")
+
+
+@once_per_kind
+def test_a_copy_of_the_weights_keeps_its_limits_and_is_refused_if_damaged(model: Model, footage: Path) -> None:
+    copy = Path(shutil.copy(model.predictor.members[-1].path, "copy.safetensors"))
+    assert load_model(copy).predict(footage / "too long.mp4").warning
+
+    content = bytearray(copy.read_bytes())
+    content[-5] ^= 1
+    copy.write_bytes(content)
+    with pytest.raises(UserError, match="copy"):
+        load_model(copy)
+
+
+def test_weights_without_ranges_take_them_from_the_manifest_and_export_them(project: Path, footage: Path) -> None:
+    shutil.copytree(project / "d3d/output", "output")
+    path = Path("output/experiments/distill_mine_two_phase/1-0/weights.safetensors")
+    tensors, metadata = load_weights(path)
+    save_weights(path, tensors, {key: metadata[key] for key in ("config", "specification")})
+
+    load_model("distill_mine_two_phase").export("export", onnx=False, pytorch=False)
+    exported = load_model("export")
+    for reason in UNSUITABLE:
+        assert exported.predict(footage / f"{reason}.mp4").warning.startswith(reason)
+
+
+def test_distill_notices_an_export_of_earlier_weights(project: Path) -> None:
+    folder = DistillFolder(Path(shutil.copytree(project / "d3d", "d3d")))
+    shutil.copytree(project / "exports/student", "d3d/export")
+    assert not folder.stale_exports()
+    shutil.copy(*(folder.layout.weights(f"distill_mine_{name}", 1, 0) for name in ("teacher", "baseline")))
+    assert folder.stale_exports() == [Path("d3d/export")]
+
+
+def test_distill_suggests_a_timeline_for_segments(project: Path) -> None:
+    screen = (project / "screen.txt").read_text().replace("\\\n", "")
+    (command,) = re.findall(r"flowdistill (predict .*--timeline)", screen)
+    assert "0.mp4," in flowdistill(project, *shlex.split(command))
