@@ -248,7 +248,7 @@ class Recipe(Section):
     global_batch_size: PositiveInt
     """Clips per optimizer step over all devices."""
     micro_batch_size: PositiveInt | None = None
-    """Micro-batch size, over which BatchNorm statistics are computed. If null, the whole per-device batch."""
+    """Micro-batch size, over which BatchNorm statistics are computed. If null, the whole global batch."""
     sync_bn: bool = False
     """Synchronize BatchNorm statistics across the micro-batches of all processes."""
     batch_norm_momentum: PositiveFraction | None = None
@@ -336,10 +336,16 @@ class Recipe(Section):
                 raise ValueError(f"{name}: with frozen_batch_norm the statistics do not change; leave one of them out")
         return self
 
+    @property
+    def micro_batch_sizes(self) -> list[int]:
+        """The sizes of a step's BatchNorm batches, on any number of GPUs. Only the last one can be smaller."""
+        total = self.global_batch_size
+        size = self.micro_batch_size or total
+        return [min(size, total - first) for first in range(0, total, size)]
+
     def sync_bn_problem(self, world_size: int) -> str | None:
         """Explain why ``world_size`` ranks cannot share each batch of SyncBatchNorm, or return None if they can."""
-        size = self.micro_batch_size or self.global_batch_size
-        smallest = self.global_batch_size % size or size
+        smallest = self.micro_batch_sizes[-1]
         if smallest >= world_size:
             return None
         return (

@@ -24,7 +24,7 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 
 from pipeline_lib.config.model_options import PretrainedOptions
-from pipeline_lib.models.base import LOGITS, ClipInput, PooledHead, StagedNetwork
+from pipeline_lib.models.base import LOGITS, ClipInput, PooledHead, StagedNetwork, stacked_blocks
 from pipeline_lib.models.pretrained.hub import fetch
 from pipeline_lib.utils.errors import UserError
 
@@ -395,11 +395,29 @@ class HubNetwork(StagedNetwork):
 
     def compute(self, clip_BCTHW: Tensor, names: Collection[str]) -> dict[str, Tensor]:
         """Compute the named endpoints. The whole backbone always runs."""
-        (backbone,) = self.blocks()
-        outputs = backbone(clip_BCTHW, tuple(name for name in _STAGES if name in names))
+        outputs = self.backbone(clip_BCTHW, tuple(name for name in _STAGES if name in names))
         if LOGITS in names:
             outputs[LOGITS] = self.head(outputs["features"])
         return {name: output for name, output in outputs.items() if name in names}
+
+    @property
+    def backbone(self) -> Backbone:
+        """The pretrained part of the network."""
+        return cast(Backbone, self.stages.get_submodule("features.0"))
+
+    def blocks(self) -> list[nn.Module]:
+        """Return the layers or stages of the backbone."""
+        return stacked_blocks(self.backbone.model)
+
+    def enable_library_checkpointing(self) -> nn.Module | None:
+        """Use the checkpointing of timm or transformers. Some models, such as transformers' ResNet, have none."""
+        model = self.backbone.model
+        if not getattr(model, "supports_gradient_checkpointing", False):
+            return None
+        # The method was renamed within transformers 5.
+        enable = getattr(model, "activation_checkpointing_enable", None) or model.gradient_checkpointing_enable
+        enable({"use_reentrant": False})
+        return self.backbone
 
 
 class FrozenBackbone(nn.Module):

@@ -112,6 +112,10 @@ class VideoNetwork(nn.Module, ABC):
     def blocks(self) -> list[nn.Module]:
         """Return the backbone's sequential building blocks (e.g. residual blocks) in execution order."""
 
+    def enable_library_checkpointing(self) -> nn.Module | None:
+        """Enable the backbone's built-in activation checkpointing. Return the backbone, or None if it has none."""
+        return None
+
     def remove_classifier(self) -> None:
         """Replace the classifier head with global average pooling."""
         self.head = FeatureHead()
@@ -234,6 +238,18 @@ def _links(module: nn.Module) -> list[nn.Module]:
     return list(module) if isinstance(module, nn.Sequential) else [module]
 
 
+def stacked_blocks(module: nn.Module) -> list[nn.Module]:
+    """Find the blocks of an unknown architecture: the composite members of its outermost layer lists."""
+    is_stack = isinstance(module, nn.Sequential | nn.ModuleList)
+    blocks = []
+    for child in module.children():
+        if is_stack and list(child.children()) and not isinstance(child, nn.ModuleList):
+            blocks.append(child)
+        else:
+            blocks += stacked_blocks(child)
+    return blocks
+
+
 class _StopForward(Exception):  # noqa: N818
     """Raised by a hook to end the forward pass once all requested features are computed."""
 
@@ -284,7 +300,8 @@ class HookedNetwork(VideoNetwork):
         return features
 
     def blocks(self) -> list[nn.Module]:
-        return [block for name in self._as_activation for block in _links(self.body.get_submodule(name))]
+        blocks = [block for name in self._as_activation for block in _links(self.body.get_submodule(name))]
+        return blocks or stacked_blocks(self.body)
 
 
 class PluginNetwork(HookedNetwork):

@@ -29,13 +29,15 @@ def to_device(module: Module, device: torch.device) -> Module:
 
 
 def autocast_dtype(device: torch.device, precision: str) -> torch.dtype:
-    """Return the dtype in which a device computes a recipe's ``precision``.
+    """Return the dtype in which a device computes the ``precision`` float32, bfloat16 or float16.
 
     CPUs always use float32. Pre-Ampere NVIDIA GPUs use float16 in place of bfloat16, which they can only emulate.
     """
     if device.type != "cuda" or precision == "float32":
         return torch.float32
-    return torch.bfloat16 if torch.cuda.is_bf16_supported(including_emulation=False) else torch.float16
+    if precision == "bfloat16" and torch.cuda.is_bf16_supported(including_emulation=False):
+        return torch.bfloat16
+    return torch.float16
 
 
 def autocast(device: torch.device, precision: str) -> torch.autocast:

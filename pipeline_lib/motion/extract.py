@@ -36,7 +36,7 @@ from pipeline_lib.motion.base import FramePairs, MotionMethod, create_method, sh
 from pipeline_lib.motion.quantize import encode_image, stack_channels
 from pipeline_lib.motion.self_test import check_against_cpu
 from pipeline_lib.utils.device import choose_device
-from pipeline_lib.utils.errors import UserError, gpu_is_full
+from pipeline_lib.utils.errors import UserError, gpu_is_full, gpu_may_be_full
 from pipeline_lib.video.shards import Shard, ShardPart, ShardVideo
 from pipeline_lib.video.timing import THUMBNAIL_SIDE
 
@@ -164,7 +164,7 @@ def motion_images(
     try:
         return _converted_motion(methods, frames, frame_offset, scales, convert)
     except RuntimeError as error:
-        if num_pairs == 1 or not gpu_is_full(error):
+        if num_pairs == 1 or not gpu_may_be_full(error):
             raise
     # This is outside the handler, because the exception's frames keep the failed call's tensors alive.
     torch.cuda.empty_cache()

@@ -21,7 +21,7 @@ from pipeline_lib.loading.index import ClipIndex
 from pipeline_lib.loading.sampling import ClipRequest
 from pipeline_lib.models.base import pooled
 from pipeline_lib.tasks.files import PartialPredictions, overflow_error, task_module
-from pipeline_lib.utils.errors import gpu_is_full
+from pipeline_lib.utils.errors import gpu_may_be_full
 
 Forward = Callable[[dict[str, torch.Tensor]], Any]
 """Maps a batch from ``to_model_input`` to a sequence or tensor with one output per clip, on the CPU."""
@@ -43,7 +43,7 @@ def _forward_within_memory(
     try:
         return list(forward(to_model_input(batch, device)))
     except RuntimeError as error:
-        if len(clip_ids) == 1 or not gpu_is_full(error):
+        if len(clip_ids) == 1 or not gpu_may_be_full(error):
             raise
 
     # Retry outside the handler, because the traceback holds the activations. Boxes cannot be sliced, so read again.

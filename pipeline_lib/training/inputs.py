@@ -116,7 +116,7 @@ def plan_batches(recipe: Recipe, world_size: int, synchronized: bool = False) ->
 
     Args:
         recipe: Groups have its ``micro_batch_size`` regardless of the world size (6 in S3D-G and D3D, on 56 and 64
-            GPUs). If that is None, the global batch is divided evenly among the ranks.
+            GPUs). If that is None, the global batch is a single group.
         world_size: Number of ranks. Group k goes to rank k % ``world_size``.
         synchronized: Split every group across all ranks instead, for SyncBatchNorm.
 
@@ -124,11 +124,7 @@ def plan_batches(recipe: Recipe, world_size: int, synchronized: bool = False) ->
         UserError: If a synchronized group has fewer clips than there are ranks.
     """
     total = recipe.global_batch_size
-    size = recipe.micro_batch_size
-    if size is None:
-        groups = [total] if synchronized else _even(total, min(world_size, total))
-    else:
-        groups = [min(size, total - first) for first in range(0, total, size)]
+    groups = recipe.micro_batch_sizes
     problem = recipe.sync_bn_problem(world_size) if synchronized else None
     if problem:
         raise UserError(f"recipe.sync_bn: {problem}")
@@ -286,9 +282,13 @@ class MicroBatches:
         slices = [(part.first, part.num_clips) for part in self.plan.parts[rank]]
         return self._load(range(first_step, last_step), slices)
 
+    def of_step(self, rank: int, step: int) -> Iterator[Batch]:
+        """Load a rank's micro-batches of one step in the main process."""
+        return replace(self, num_workers=0).of_rank(rank, step, step + 1)
+
     def largest(self, rank: int) -> Batch:
         """Load a rank's first micro-batch, which is its largest, in the main process."""
-        return next(replace(self, num_workers=0).of_rank(rank, 0, 1))
+        return next(self.of_step(rank, 0))
 
     def first_clips(self, num_steps: int) -> Iterator[Batch]:
         """Load the first clip of each of ``num_steps`` steps in the main process. All ranks get the same ones."""

@@ -74,13 +74,13 @@ class SkippedSteps:
     """Rollback for up to ``allowed`` steps with a non-finite loss or gradient.
 
     Those are detected before the optimizer step, when only buffers (BatchNorm statistics) have changed.
-    The buffers are therefore backed up before every step.
+    The buffers are therefore backed up before every step, also if a step ``may_overflow`` in float16 and be repeated.
     """
 
-    def __init__(self, module: nn.Module, allowed: int) -> None:
+    def __init__(self, module: nn.Module, allowed: int, may_overflow: bool = False) -> None:
         self.allowed = allowed
         self.count = 0
-        self._buffers = list(module.buffers()) if allowed else []
+        self._buffers = list(module.buffers()) if allowed or may_overflow else []
         self._copies = [buffer.clone() for buffer in self._buffers]
 
     def remember(self) -> None:
@@ -93,9 +93,13 @@ class SkippedSteps:
         self.count += 1
         if self.count > self.allowed:
             return False
+        self.restore()
+        return True
+
+    def restore(self) -> None:
+        """Reset the buffers to their values before the step."""
         if self._buffers:
             torch._foreach_copy_(self._buffers, self._copies)
-        return True
 
 
 def parameter_groups(network: nn.Module, settings: OptimizerConfig) -> list[dict[str, object]]:

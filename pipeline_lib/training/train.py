@@ -1,18 +1,12 @@
 """Run one training from its spec to the final weights.
 
-Activation checkpointing (Chen et al. 2016, "Training Deep Nets with Sublinear Memory Cost") takes about a third more
-time and saves most of the memory, so recipes with large BatchNorm batches, such as MoDist's, fit on fewer GPUs. Results
-are unchanged: the RNG state is replayed and BatchNorm statistics are updated only once.
-
-Whether checkpointing is needed is decided by a dry run, because cuDNN's workspace size depends on the GPU and version.
+``train`` shows the whole sequence. The sections below it follow its order: data, model, teacher, training and weights.
 """
 
-import gc
 import importlib
 import logging
 import shutil
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, nullcontext
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -20,7 +14,6 @@ from typing import Any, cast
 
 import torch
 from torch import nn
-from torch.utils.checkpoint import checkpoint
 
 from pipeline_lib.artifacts.atomic import write_bytes, write_json
 from pipeline_lib.artifacts.checksums import file_digest
@@ -48,7 +41,7 @@ from pipeline_lib.loading.sampling import INITIALIZATION, generator
 from pipeline_lib.loading.training_clips import summarize_index
 from pipeline_lib.models import batch_norm
 from pipeline_lib.models.base import LOGITS, TwoStreams, VideoNetwork
-from pipeline_lib.models.build import autocast, autocast_dtype, build_network, load_network, to_device
+from pipeline_lib.models.build import autocast_dtype, build_network, load_network, to_device
 from pipeline_lib.models.initialize import initialize, match_classes, same_classes, summarize_keys
 from pipeline_lib.models.io import load_weights, save_weights
 from pipeline_lib.objectives.base import Outputs, TrainingObjective, TrainModule
@@ -57,7 +50,6 @@ from pipeline_lib.tracking.runs import RunLogger
 from pipeline_lib.training.checkpoints import EXIT_INTERRUPTED, CheckpointPolicy, Checkpoints
 from pipeline_lib.training.collapse import CollapseMonitor, ignores_input
 from pipeline_lib.training.inputs import (
-    BatchPlan,
     MicroBatches,
     clip_bytes,
     open_train_index,
@@ -65,103 +57,23 @@ from pipeline_lib.training.inputs import (
     plan_batches,
     training_clips,
 )
+from pipeline_lib.training.memory import apply_activation_checkpointing, memory_message, needs_checkpointing
 from pipeline_lib.training.metrics_log import MetricsLog, peak_gigabytes
 from pipeline_lib.training.optimizers import describe_lr
-from pipeline_lib.training.trainer import Losses, Runtime, Trainer
+from pipeline_lib.training.trainer import Runtime, Trainer
 from pipeline_lib.training.validation import Validation
 from pipeline_lib.utils.device import choose_device, loader_workers
 from pipeline_lib.utils.distributed import DistContext, init_distributed
-from pipeline_lib.utils.errors import UserError, gpu_is_full
+from pipeline_lib.utils.errors import UserError, gpu_may_be_full
 from pipeline_lib.utils.platforms import STOP_SIGNALS
 from pipeline_lib.utils.signals import catch_signals
 
 logger = logging.getLogger(__name__)
 
-# GPU memory headroom for fragmentation and for batches with more boxes than the dry run.
-_SPARE_FRACTION = 0.05
-# Per trainable parameter: the gradient, DDP's bucket, up to two optimizer moments, and the EMA.
-_STATE_COPIES = 5
 _TEACHER_CHECK_CLIPS = 4
 _CALIBRATION_CLIPS = 32
 # A shorter training only tests that the workflow runs, so a useless teacher must not stop it.
 _SMOKE_TEST_STEPS = 50
-
-
-@contextmanager
-def _no_bn_update(block: nn.Module) -> Iterator[None]:
-    """Keep BatchNorm running statistics from being updated again during recomputation."""
-    norms = batch_norm.batch_norms(block)
-    saved = [(norm.momentum, cast(torch.Tensor, norm.num_batches_tracked).clone()) for norm in norms]
-    try:
-        for norm in norms:
-            norm.momentum = 0.0
-        yield
-    finally:
-        for norm, (momentum, num_batches) in zip(norms, saved, strict=True):
-            norm.momentum = momentum
-            cast(torch.Tensor, norm.num_batches_tracked).copy_(num_batches)
-
-
-def _checkpointed_forward(block: nn.Module, forward: Callable[..., Any], *inputs: Any) -> Any:
-    if not torch.is_grad_enabled():
-        return forward(*inputs)
-
-    return checkpoint(forward, *inputs, use_reentrant=False, context_fn=lambda: (nullcontext(), _no_bn_update(block)))
-
-
-def apply_activation_checkpointing(module: nn.Module) -> None:
-    """Enable activation checkpointing on every block of every ``VideoNetwork`` in a module. Keeps state dict keys."""
-    for network in module.modules():
-        if isinstance(network, VideoNetwork):
-            for block in network.blocks():
-                block.__dict__["forward"] = partial(_checkpointed_forward, block, block.forward)
-
-
-def fits_in_memory(module: nn.Module, total_loss: Callable[[], torch.Tensor], device: torch.device) -> bool:
-    """Return True if a forward and backward pass fits in device memory without activation checkpointing.
-
-    Args:
-        module: The model, without SyncBatchNorm: a rank that runs out of memory would deadlock the others.
-        total_loss: Computes the scalar loss of the largest micro-batch.
-        device: The model's device. A CPU always gives True, because running out of RAM raises no error.
-    """
-    if device.type == "cpu":
-        return True
-    _, total_bytes = torch.cuda.mem_get_info(device)
-    does_fit = fits(module, total_loss, int(_SPARE_FRACTION * total_bytes), device)
-
-    # A lazy import or an error during the pass can leave its stack frames in a reference cycle. They hold gigabytes of
-    # GPU memory, which would otherwise stay allocated until the garbage collector happens to run.
-    gc.collect()
-    # The headroom must not count as the training's peak memory.
-    torch.cuda.empty_cache()
-    torch.cuda.reset_peak_memory_stats(device)
-    return does_fit
-
-
-def fits(module: nn.Module, total_loss: Callable[[], torch.Tensor], spare_bytes: int, device: torch.device) -> bool:
-    """Return True if a forward and backward pass leaves memory for gradients, optimizer state and EMA.
-
-    Args:
-        module: The model. Afterwards, its gradients are cleared and its buffers are restored.
-        total_loss: Computes the scalar loss of one micro-batch.
-        spare_bytes: Further memory that must stay free.
-        device: The model's device.
-    """
-    state_bytes = _STATE_COPIES * sum(weight.nbytes for weight in module.parameters() if weight.requires_grad)
-    buffers = [(buffer, buffer.clone()) for buffer in module.buffers()]
-    try:
-        _reserved = torch.empty(state_bytes + spare_bytes, dtype=torch.uint8, device=device)
-        torch.autograd.backward(total_loss())
-    except RuntimeError as error:
-        if not gpu_is_full(error):
-            raise
-        return False
-    finally:
-        module.zero_grad()
-        for buffer, saved in buffers:
-            buffer.detach().copy_(saved)
-    return True
 
 
 def train(
@@ -199,81 +111,55 @@ def train(
         # Index the data, and return early if the weights are up to date.
         objective = build_objective(spec)
         index = ranks.once_per_node(lambda: open_train_index(spec, layout, objective, overfit))
-        recipe = spec.recipe.in_steps(len(index))
-        flip_mode = spec.horizontal_flip
-        if flip_mode == "auto":
-            flip_mode = "allowed" if read_summary(layout.summary(spec.dataset)).is_flip_safe else "forbidden"
-        spec = spec.model_copy(update={"recipe": recipe, "horizontal_flip": flip_mode})
+        spec = _resolve_spec(spec, layout, len(index))
         objective.spec = spec
         validation_index = ranks.once_per_node(lambda: open_val_index(spec, layout))
         # Validation videos affect the weights only if they select a checkpoint.
         indexes = {"clips": index}
-        if validation_index is not None and recipe.val_every:
+        if validation_index is not None and spec.recipe.val_every:
             indexes["validation"] = validation_index
         if ranks.broadcast_object(_reuse_weights(stage, spec, layout, indexes, device)):
             return 0
+        if not spec.recipe.steps:
+            ranks.on_main(partial(_save_untrained, spec, layout, index, stage, ranks), device)
+            return 0
 
-        if recipe.steps:
-            trainer = _build_trainer(
-                objective, stage, layout, index, validation_index, device, ranks, num_workers, tracker
-            )
-            return _run_trainer(trainer, objective, stage)
+        precision = _agree_on_precision(spec.recipe.precision, device, ranks)
+        runtime = Runtime(device, ranks, precision, spec.hardware.compile, signals=[])
 
-        if ranks.is_main:
-            classes = _pretrained_classes(spec, layout, index.classes)
-            network = first_network(spec, layout, classes, ranks)
-            # Evaluation looks up labels by name, so the weights store the dataset's spelling.
-            for name, logit in match_classes(index.classes, classes).items():
-                classes[logit] = name
-            _finish(stage, network, b"", spec, replace(index, classes=tuple(classes)), {}, {})
-        ranks.barrier()
-        return 0
+        batches = _micro_batches(objective, index, runtime, num_workers)
+        validation = _validation(spec, validation_index, batches, ranks)
+        module = to_device(_build_module(objective, layout, index.classes, ranks), device)
+        teacher = _prepare_teacher(objective, layout, index.classes, batches, device)
+        trainer = _build_trainer(objective, module, teacher, batches, index, validation, runtime, stage, tracker)
+        return _run_trainer(trainer, objective, stage)
 
 
-def _pretrained_classes(spec: TrainingSpec, layout: Layout, classes: Sequence[str]) -> list[str]:
-    """Return the classes of a model that is evaluated without training.
-
-    If the dataset has only some of the pretrained classes, the model keeps its whole classifier. Dropping the other
-    logits would make the task easier, and the accuracy could no longer be compared with the published one.
-    """
-    for path in start_paths(spec, layout).values():
-        pretrained = read_metadata(path).get("config", {}).get("classes") or []
-        if len(match_classes(classes, pretrained)) == len(classes):
-            return list(pretrained)
-    return list(classes)
+# Data
 
 
-def _log_precision(precision: str, device: torch.device) -> None:
-    """Say in which precision a GPU trains."""
-    name = torch.cuda.get_device_name(device)
-    if autocast_dtype(device, precision) == torch.float16:
-        logger.info(f"training in float16 with loss scaling, because {name} has no native bfloat16")
-    elif precision == "float32":
-        logger.info(f"training in float32 on {name}; the recipe's `precision: bfloat16` is faster and uses less memory")
-    else:
-        logger.info(f"training in {precision} on {name}")
+def _resolve_spec(spec: TrainingSpec, layout: Layout, num_videos: int) -> TrainingSpec:
+    """Fill in the settings that depend on the dataset: the number of steps, and whether clips may be flipped."""
+    flip_mode = spec.horizontal_flip
+    if flip_mode == "auto":
+        flip_mode = "allowed" if read_summary(layout.summary(spec.dataset)).is_flip_safe else "forbidden"
+    return spec.model_copy(update={"recipe": spec.recipe.in_steps(num_videos), "horizontal_flip": flip_mode})
 
 
-def _build_trainer(
-    objective: TrainingObjective,
-    stage: Stage,
-    layout: Layout,
-    index: ClipIndex,
-    validation_index: ClipIndex | None,
-    device: torch.device,
-    ranks: DistContext,
-    num_workers: int | None,
-    tracker: str | None,
-) -> Trainer:
-    """Build this rank's trainer at step 0, with its model, teacher, data loaders, checkpoints and log."""
+def _micro_batches(
+    objective: TrainingObjective, index: ClipIndex, runtime: Runtime, num_workers: int | None
+) -> MicroBatches:
+    """Divide the global batch among the ranks, and build the loader of the training clips."""
     spec = objective.spec
     recipe = spec.recipe
-    output = stage.output.parent
+    device = runtime.device
+    ranks = runtime.ranks
     if recipe.sync_bn and ranks.world_size > 1 and device.type == "cpu":
         raise UserError(
             f"experiment {spec.experiment}: recipe.sync_bn cannot be used with several CPU processes, because "
             "PyTorch's SyncBatchNorm needs GPUs. Train on GPUs, or in one process, which gives the same statistics."
         )
+
     plan = plan_batches(recipe, ranks.world_size, recipe.sync_bn)
     rate = describe_lr(recipe.schedule, recipe.global_batch_size)
     ranks.log(f"{len(index)} videos of {len(index.classes)} classes; {rate}; {plan.describe()}")
@@ -281,133 +167,24 @@ def _build_trainer(
         logger.warning(
             f"warning: the warm-up takes all {recipe.steps} steps, so the learning rate never reaches its base value"
         )
-    if device.type == "cuda" and ranks.is_main:
-        _log_precision(recipe.precision, device)
 
-    # Build the model, the teacher and the data loaders.
-    module = to_device(_build_module(objective, layout, index.classes, ranks), device)
-    teacher = _load_teacher(spec, layout, index.classes, device)
     workers = loader_workers(num_workers, device, ranks.local_world_size)
     # Copying shards to `hardware.local_disk` can take hours longer on one node than on another.
     clips = ranks.without_timeout(partial(training_clips, index, objective, spec), device)
-    batches = MicroBatches(clips, plan, workers, device.type == "cuda", clip_bytes(spec, objective))
-    if teacher is not None:
-        check_teacher(teacher, objective, batches, device)
-        objective.calibrate(teacher, (to_model_input(clip, device) for clip in batches.first_clips(_CALIBRATION_CLIPS)))
-        if spec.hardware.compile:
-            teacher = cast(nn.Module, torch.compile(teacher))
-    losses = partial(objective.losses, teacher=teacher)
-
-    if not _keeps_activations(spec, module, losses, batches, device, ranks):
-        apply_activation_checkpointing(module)
-    if recipe.sync_bn and ranks.world_size > 1:
-        num_synchronized = batch_norm.synchronize(module)
-        ranks.log(f"recipe.sync_bn: synchronized {num_synchronized} BatchNorm layers")
-
-    validation = None
-    if validation_index is not None:
-        task = load_task(spec.objective.task or "classification")
-        validation = Validation(validation_index, recipe, task, spec.modality, plan.micro_batch, ranks, workers)
-
-    # Set up checkpointing and logging.
-    # Only rank 0 has looked up the job in the ledger.
-    version = str(ranks.broadcast_object(stage.record["digest"]))
-    checkpoints = Checkpoints(output / "checkpoints", version, recipe.keep_checkpoints)
-    if ranks.is_main:
-        claim(checkpoints.folder, checkpoints.digest)
-    ranks.barrier()
-    log = checkpoints.folder / TRAINING_LOG
-    label = f"train {spec.experiment} {spec.split}-{spec.seed}"
-    run = RunLogger(spec.model_dump(mode="json"), output / TENSORBOARD, tracker)
-    metrics = MetricsLog(recipe, label, device, log if ranks.is_main else None, run)
-    policy = CheckpointPolicy(recipe, checkpoints, writes=ranks.is_main)
-    collapse = CollapseMonitor(recipe, objective, index.labels)
-
-    runtime = Runtime(device, ranks, spec.hardware.compile, signals=[])
-    return Trainer(module, losses, batches, index, recipe, spec.seed, runtime, metrics, policy, validation, collapse)
+    return MicroBatches(clips, plan, workers, device.type == "cuda", clip_bytes(spec, objective))
 
 
-def _run_trainer(trainer: Trainer, objective: TrainingObjective, stage: Stage) -> int:
-    """Resume, train and write the weights. Return 0, or ``EXIT_INTERRUPTED`` after a signal."""
-    spec = objective.spec
-    device = trainer.runtime.device
-    ranks = trainer.runtime.ranks
-    checkpoints = trainer.policy.checkpoints
-    clip_stats = objective.summarize_clips(trainer.batches.clips) if ranks.is_main else {}
-
-    # From here on, a stop signal lets the current step finish and saves a checkpoint.
-    with catch_signals(STOP_SIGNALS) as signals:
-        trainer.runtime = replace(trainer.runtime, signals=signals)
-        trainer.resume()
-        if trainer.step:
-            ranks.log(f"resuming after step {trainer.step}")
-        try:
-            has_ended = trainer.run()
-        except UserError as error:
-            raise UserError(f"experiment {spec.experiment}: {error}") from error
-        except torch.OutOfMemoryError as error:
-            raise UserError(memory_message(spec, trainer.batches.plan)) from error
-
-        if not has_ended:
-            # torchrun and srun end every process when one ends, so none may end before the first has saved.
-            ranks.barrier()
-            is_saved = checkpoints.path(trainer.step).is_file()
-            resume_point = "there" if is_saved else "the last good checkpoint, or from the beginning without one"
-            ranks.log(f"stopped after step {trainer.step}; the same command resumes from {resume_point}")
-            return EXIT_INTERRUPTED
-
-        cpu_seconds = float(ranks.sum(torch.tensor(trainer.cpu_seconds, device=device)))
-        if ranks.is_main:
-            trained = trainer.final_network()
-            seconds = trainer.times.summary()
-            measurements = {
-                "seconds": seconds,
-                "training_seconds": round(trainer.elapsed, 3),
-                "device": str(device),
-                "processes": ranks.world_size,
-                "peak_gigabytes": round(peak_gigabytes(device), 3),
-                "cpu_seconds": round(cpu_seconds, 2),
-            }
-            _finish(stage, trained, bytes(trainer.metrics.content), spec, trainer.index, clip_stats, measurements)
-            ranks.log(f"time in this run: {format_phase_times(seconds)}")
-            shutil.rmtree(checkpoints.folder, ignore_errors=True)
-    ranks.barrier()
-    return 0
+def _validation(
+    spec: TrainingSpec, index: ClipIndex | None, batches: MicroBatches, ranks: DistContext
+) -> Validation | None:
+    """Build the periodic validation, if there are videos for it."""
+    if index is None:
+        return None
+    task = load_task(spec.objective.task or "classification")
+    return Validation(index, spec.recipe, task, spec.modality, batches.plan.micro_batch, ranks, batches.num_workers)
 
 
-def memory_message(spec: TrainingSpec, plan: BatchPlan) -> str:
-    """Return advice for a step that runs out of memory."""
-    remedies = ["Stop other processes on this GPU; the same command then resumes from the last checkpoint"]
-    if spec.hardware.compile:
-        remedies.append("set hardware.compile: false, which allows activation checkpointing")
-    elif spec.hardware.activation_checkpointing == "never":
-        remedies.append("set hardware.activation_checkpointing: auto (the same weights, about a third slower)")
-    if plan.synchronized or spec.recipe.micro_batch_size is None:
-        remedies.append("use more GPUs (hardware.gpus_per_training, or the cluster profile)")
-    remedies.append(
-        "set a smaller recipe.micro_batch_size, which restarts the training and changes the BatchNorm statistics"
-    )
-    return (
-        f"experiment {spec.experiment}: the GPU is out of memory with {plan.micro_batch} clips per forward "
-        f"pass. {'; or '.join(remedies)}."
-    )
-
-
-def prepare_torch(hardware: Hardware, device: torch.device) -> None:
-    """Set the thread count and enable deterministic kernels.
-
-    On the CPU the thread count comes from the configuration, because it determines the summation order.
-    """
-    if device.type == "cpu":
-        torch.set_num_threads(hardware.num_threads)
-        torch.use_deterministic_algorithms(True)
-    else:
-        torch.use_deterministic_algorithms(hardware.deterministic, warn_only=True)
-        torch.backends.cudnn.benchmark = not hardware.deterministic
-        torch.backends.cuda.matmul.allow_tf32 = True
-        torch.backends.cudnn.allow_tf32 = True
-    # By default deterministic mode fills every new tensor, which finds bugs but costs time.
-    torch.utils.deterministic.fill_uninitialized_memory = False  # type: ignore[attr-defined]
+# Model
 
 
 def build_objective(spec: TrainingSpec) -> TrainingObjective:
@@ -417,40 +194,26 @@ def build_objective(spec: TrainingSpec) -> TrainingObjective:
     return objective
 
 
-def _reuse_weights(
-    stage: Stage, spec: TrainingSpec, layout: Layout, indexes: Mapping[str, ClipIndex], device: torch.device
-) -> bool:
-    """Set the training's provenance, and return whether matching weights already exist."""
-    parameters = spec.identity | {name: index.digest for name, index in indexes.items()}
-    inputs: dict[Path | str, str] = {label: file_digest(path) for label, path in backbone_files(spec.model).items()}
-    paths = [teacher_path(spec, layout), *start_paths(spec, layout).values(), *further_starts(spec, layout).values()]
-    for path in filter(None, paths):
-        if not path.is_file():
-            raise UserError(f"{path} is missing: the experiment that makes it has to be trained first")
-        inputs[path] = artifact_digest(path)
+def _build_module(
+    objective: TrainingObjective, layout: Layout, classes: Sequence[str], ranks: DistContext
+) -> TrainModule:
+    """Build the objective's training wrapper on the CPU, with its initial weights and the recipe's BatchNorm."""
+    spec = objective.spec
+    network = first_network(spec, layout, classes, ranks)
+    module = objective.attach(network)
+    for attribute, path in further_starts(spec, layout).items():
+        initialize(getattr(network.aux_head, attribute), path)
+        ranks.log(f"{attribute} started from {path}")
 
-    versions = torch_versions(device.type)
-    versions |= distribution_versions(["numpy", "simplejpeg", "opencv-contrib-python-headless"])
-    summary = layout.summary(spec.dataset)
-    shards = {name: value for index in indexes.values() for name, value in index.inputs.items()}
-    return stage.reuse(parameters, inputs, versions, shards | {summary: artifact_digest(summary)})
-
-
-def teacher_path(spec: TrainingSpec, layout: Layout) -> Path | None:
-    """Return the path of the teacher's weights, if there is a teacher."""
-    teacher = spec.teacher
-    return None if teacher is None else layout.weights(teacher.experiment, teacher.split, teacher.seed)
-
-
-def start_paths(spec: TrainingSpec, layout: Layout) -> dict[str, Path]:
-    """Return the initial weights of each stream by modality, omitting randomly initialized ones."""
-    starts = zip(streams(spec.modality), (spec.init_from, spec.flow_init_from), strict=False)
-    return {modality: layout.start(init_from) for modality, init_from in starts if init_from not in (RANDOM, None)}
-
-
-def further_starts(spec: TrainingSpec, layout: Layout) -> dict[str, Path]:
-    """Return the initial weights of models inside the auxiliary head, by attribute name."""
-    return {name: layout.start(init_from) for name, init_from in spec.objective.first_weights.items()}
+    recipe = spec.recipe
+    if recipe.frozen_batch_norm:
+        num_frozen = batch_norm.freeze(module)
+        ranks.log(f"recipe.frozen_batch_norm: froze {num_frozen} BatchNorm layers")
+    elif recipe.batch_norm_momentum is not None:
+        batch_norm.set_momentum(module, recipe.batch_norm_momentum)
+    elif momentum := batch_norm.adapt_momentum(module, recipe.num_steps):
+        ranks.log(f"BatchNorm momentum raised to {momentum:.2g}, so that the statistics converge in this short run")
+    return module
 
 
 def first_network(spec: TrainingSpec, layout: Layout, classes: Sequence[str], ranks: DistContext) -> VideoNetwork:
@@ -487,77 +250,36 @@ def first_network(spec: TrainingSpec, layout: Layout, classes: Sequence[str], ra
     return network
 
 
-def _build_module(
-    objective: TrainingObjective, layout: Layout, classes: Sequence[str], ranks: DistContext
-) -> TrainModule:
-    """Build the objective's training wrapper on the CPU, with its initial weights and the recipe's BatchNorm."""
-    spec = objective.spec
-    network = first_network(spec, layout, classes, ranks)
-    module = objective.attach(network)
-    for attribute, path in further_starts(spec, layout).items():
-        initialize(getattr(network.aux_head, attribute), path)
-        ranks.log(f"{attribute} started from {path}")
-
-    recipe = spec.recipe
-    if recipe.frozen_batch_norm:
-        num_frozen = batch_norm.freeze(module)
-        ranks.log(f"recipe.frozen_batch_norm: froze {num_frozen} BatchNorm layers")
-    elif recipe.batch_norm_momentum is not None:
-        batch_norm.set_momentum(module, recipe.batch_norm_momentum)
-    elif momentum := batch_norm.adapt_momentum(module, recipe.num_steps):
-        ranks.log(f"BatchNorm momentum raised to {momentum:.2g}, so that the statistics converge in this short run")
-    return module
+def start_paths(spec: TrainingSpec, layout: Layout) -> dict[str, Path]:
+    """Return the initial weights of each stream by modality, omitting randomly initialized ones."""
+    starts = zip(streams(spec.modality), (spec.init_from, spec.flow_init_from), strict=False)
+    return {modality: layout.start(init_from) for modality, init_from in starts if init_from not in (RANDOM, None)}
 
 
-def _keeps_activations(
-    spec: TrainingSpec,
-    module: TrainModule,
-    losses: Losses,
-    batches: MicroBatches,
-    device: torch.device,
-    ranks: DistContext,
-) -> bool:
-    """Return False if activation checkpointing is forced or, with ``auto``, needed to fit in memory.
-
-    We do not shrink the micro-batch instead, because that changes the BatchNorm statistics and so the weights.
-    """
-    hardware = spec.hardware
-    if hardware.activation_checkpointing != "auto":
-        return hardware.activation_checkpointing == "never"
-    if hardware.compile:
-        return True
-
-    def total_loss() -> torch.Tensor:
-        clips = to_model_input(batches.largest(ranks.rank), device)
-        module.train()
-        # They are not synchronized yet, and a process may have a single clip, which has no deviation to divide by.
-        for norm in batch_norm.batch_norms(module):
-            norm.eval()
-        with autocast(device, spec.recipe.precision):
-            return losses(module, clips)["total"]
-
-    is_too_large = not fits_in_memory(module, total_loss, device)
-    num_full_ranks = int(ranks.sum(torch.tensor(int(is_too_large), device=device)))
-    if num_full_ranks:
-        ranks.log(
-            f"the activations of {batches.plan.micro_batch} clips do not fit in GPU memory: enabling activation "
-            "checkpointing (same weights, about a third slower)"
-        )
-    return not num_full_ranks
+def further_starts(spec: TrainingSpec, layout: Layout) -> dict[str, Path]:
+    """Return the initial weights of models inside the auxiliary head, by attribute name."""
+    return {name: layout.start(init_from) for name, init_from in spec.objective.first_weights.items()}
 
 
-class _ClassSubsetTeacher(TrainModule):
-    """A teacher whose logits are restricted to the student's classes, in the student's order."""
+# Teacher
 
-    def __init__(self, network: VideoNetwork, indices: Sequence[int]) -> None:
-        super().__init__(network)
-        self.indices: torch.Tensor
-        self.register_buffer("indices", torch.tensor(indices), persistent=False)
 
-    def forward(self, clip: torch.Tensor, names: tuple[str, ...]) -> Outputs:
-        """Return features by endpoint name, with ``logits`` of the shape (B, len(indices))."""
-        outputs = super().forward(clip, names)
-        return {name: x.index_select(1, self.indices) if name == LOGITS else x for name, x in outputs.items()}
+def _prepare_teacher(
+    objective: TrainingObjective, layout: Layout, classes: Sequence[str], batches: MicroBatches, device: torch.device
+) -> nn.Module | None:
+    """Load and check the teacher, if there is one, and calibrate the objective on its outputs."""
+    teacher = _load_teacher(objective.spec, layout, classes, device)
+    if teacher is None:
+        return None
+    check_teacher(teacher, objective, batches, device)
+    objective.calibrate(teacher, (to_model_input(clip, device) for clip in batches.first_clips(_CALIBRATION_CLIPS)))
+    return cast(nn.Module, torch.compile(teacher)) if objective.spec.hardware.compile else teacher
+
+
+def teacher_path(spec: TrainingSpec, layout: Layout) -> Path | None:
+    """Return the path of the teacher's weights, if there is a teacher."""
+    teacher = spec.teacher
+    return None if teacher is None else layout.weights(teacher.experiment, teacher.split, teacher.seed)
 
 
 def _load_teacher(spec: TrainingSpec, layout: Layout, classes: Sequence[str], device: torch.device) -> nn.Module | None:
@@ -577,6 +299,20 @@ def _load_teacher(spec: TrainingSpec, layout: Layout, classes: Sequence[str], de
     elif not same_classes(teacher_classes, classes):
         return to_device(_ClassSubsetTeacher(network, list(matches.values())), device).eval()
     return to_device(TrainModule(network), device).eval()
+
+
+class _ClassSubsetTeacher(TrainModule):
+    """A teacher whose logits are restricted to the student's classes, in the student's order."""
+
+    def __init__(self, network: VideoNetwork, indices: Sequence[int]) -> None:
+        super().__init__(network)
+        self.indices: torch.Tensor
+        self.register_buffer("indices", torch.tensor(indices), persistent=False)
+
+    def forward(self, clip: torch.Tensor, names: tuple[str, ...]) -> Outputs:
+        """Return features by endpoint name, with ``logits`` of the shape (B, len(indices))."""
+        outputs = super().forward(clip, names)
+        return {name: x.index_select(1, self.indices) if name == LOGITS else x for name, x in outputs.items()}
 
 
 def check_teacher(
@@ -609,6 +345,184 @@ def check_teacher(
         if spec.recipe.num_steps >= _SMOKE_TEST_STEPS:
             raise UserError(message)
         logger.warning(f"warning: {message}")
+
+
+# Training
+
+
+def prepare_torch(hardware: Hardware, device: torch.device) -> None:
+    """Set the thread count and enable deterministic kernels.
+
+    On the CPU the thread count comes from the configuration, because it determines the summation order.
+    """
+    if device.type == "cpu":
+        torch.set_num_threads(hardware.num_threads)
+        torch.use_deterministic_algorithms(True)
+    else:
+        torch.use_deterministic_algorithms(hardware.deterministic, warn_only=True)
+        torch.backends.cudnn.benchmark = not hardware.deterministic
+        torch.backends.cuda.matmul.allow_tf32 = True
+        torch.backends.cudnn.allow_tf32 = True
+    # By default deterministic mode fills every new tensor, which finds bugs but costs time.
+    torch.utils.deterministic.fill_uninitialized_memory = False  # type: ignore[attr-defined]
+
+
+def _agree_on_precision(precision: str, device: torch.device, ranks: DistContext) -> str:
+    """Return the precision that every rank supports. Otherwise DDP would average scaled and unscaled gradients."""
+    if device.type != "cuda":
+        return "float32"
+
+    name = torch.cuda.get_device_name(device)
+    lacks_bfloat16 = autocast_dtype(device, precision) == torch.float16
+    if ranks.any(lacks_bfloat16):
+        older_gpu = name if lacks_bfloat16 else "the GPU of another rank"
+        ranks.log(f"training in float16 with loss scaling, because {older_gpu} has no native bfloat16")
+        return "float16"
+    if precision == "float32":
+        ranks.log(f"training in float32 on {name}; the recipe's `precision: bfloat16` is faster and uses less memory")
+    else:
+        ranks.log(f"training in {precision} on {name}")
+    return precision
+
+
+def _build_trainer(
+    objective: TrainingObjective,
+    module: TrainModule,
+    teacher: nn.Module | None,
+    batches: MicroBatches,
+    index: ClipIndex,
+    validation: Validation | None,
+    runtime: Runtime,
+    stage: Stage,
+    tracker: str | None,
+) -> Trainer:
+    """Build this rank's trainer at step 0, with its checkpoints and log."""
+    spec = objective.spec
+    recipe = spec.recipe
+    ranks = runtime.ranks
+    output = stage.output.parent
+
+    losses = partial(objective.losses, teacher=teacher)
+    if needs_checkpointing(spec.hardware, module, losses, batches, runtime):
+        apply_activation_checkpointing(module)
+    if recipe.sync_bn and ranks.world_size > 1:
+        num_synchronized = batch_norm.synchronize(module)
+        ranks.log(f"recipe.sync_bn: synchronized {num_synchronized} BatchNorm layers")
+
+    # Only rank 0 has looked up the job in the ledger.
+    version = str(ranks.broadcast_object(stage.record["digest"]))
+    checkpoints = Checkpoints(output / "checkpoints", version, recipe.keep_checkpoints)
+    if ranks.is_main:
+        claim(checkpoints.folder, checkpoints.digest)
+    ranks.barrier()
+    log = checkpoints.folder / TRAINING_LOG
+    label = f"train {spec.experiment} {spec.split}-{spec.seed}"
+    run = RunLogger(spec.model_dump(mode="json"), output / TENSORBOARD, tracker)
+    metrics = MetricsLog(recipe, label, runtime.device, log if ranks.is_main else None, run)
+    policy = CheckpointPolicy(recipe, checkpoints, writes=ranks.is_main)
+    collapse = CollapseMonitor(recipe, objective, index.labels)
+    return Trainer(module, losses, batches, index, recipe, spec.seed, runtime, metrics, policy, validation, collapse)
+
+
+def _run_trainer(trainer: Trainer, objective: TrainingObjective, stage: Stage) -> int:
+    """Resume, train and write the weights. Return 0, or ``EXIT_INTERRUPTED`` after a signal."""
+    spec = objective.spec
+    device = trainer.runtime.device
+    ranks = trainer.runtime.ranks
+    checkpoints = trainer.policy.checkpoints
+    clip_stats = objective.summarize_clips(trainer.batches.clips) if ranks.is_main else {}
+
+    # From here on, a stop signal lets the current step finish and saves a checkpoint.
+    with catch_signals(STOP_SIGNALS) as signals:
+        trainer.runtime = replace(trainer.runtime, signals=signals)
+        trainer.resume()
+        if trainer.step:
+            ranks.log(f"resuming after step {trainer.step}")
+        try:
+            has_ended = trainer.run()
+        except UserError as error:
+            raise UserError(f"experiment {spec.experiment}: {error}") from error
+        except RuntimeError as error:
+            if not gpu_may_be_full(error):
+                raise
+            raise UserError(memory_message(spec, trainer.batches.plan, error)) from error
+
+        if not has_ended:
+            # torchrun and srun end every process when one ends, so none may end before the first has saved.
+            ranks.barrier()
+            is_saved = checkpoints.path(trainer.step).is_file()
+            resume_point = "there" if is_saved else "the last good checkpoint, or from the beginning without one"
+            ranks.log(f"stopped after step {trainer.step}; the same command resumes from {resume_point}")
+            return EXIT_INTERRUPTED
+
+        cpu_seconds = float(ranks.sum(torch.tensor(trainer.cpu_seconds, device=device)))
+        ranks.on_main(partial(_save_trained, trainer, spec, stage, clip_stats, cpu_seconds), device)
+    return 0
+
+
+# Weights
+
+
+def _reuse_weights(
+    stage: Stage, spec: TrainingSpec, layout: Layout, indexes: Mapping[str, ClipIndex], device: torch.device
+) -> bool:
+    """Set the training's provenance, and return whether matching weights already exist."""
+    parameters = spec.identity | {name: index.digest for name, index in indexes.items()}
+    inputs: dict[Path | str, str] = {label: file_digest(path) for label, path in backbone_files(spec.model).items()}
+    paths = [teacher_path(spec, layout), *start_paths(spec, layout).values(), *further_starts(spec, layout).values()]
+    for path in filter(None, paths):
+        if not path.is_file():
+            raise UserError(f"{path} is missing: the experiment that makes it has to be trained first")
+        inputs[path] = artifact_digest(path)
+
+    versions = torch_versions(device.type)
+    versions |= distribution_versions(["numpy", "simplejpeg", "opencv-contrib-python-headless"])
+    summary = layout.summary(spec.dataset)
+    shards = {name: value for index in indexes.values() for name, value in index.inputs.items()}
+    return stage.reuse(parameters, inputs, versions, shards | {summary: artifact_digest(summary)})
+
+
+def _save_trained(
+    trainer: Trainer, spec: TrainingSpec, stage: Stage, clip_stats: dict[str, Any], cpu_seconds: float
+) -> None:
+    """Finalize the trained model, write it with its measurements, and delete the checkpoints."""
+    runtime = trainer.runtime
+    network = trainer.final_network()
+    seconds = trainer.times.summary()
+    measurements = {
+        "seconds": seconds,
+        "training_seconds": round(trainer.elapsed, 3),
+        "device": str(runtime.device),
+        "processes": runtime.ranks.world_size,
+        "peak_gigabytes": round(peak_gigabytes(runtime.device), 3),
+        "cpu_seconds": round(cpu_seconds, 2),
+    }
+    _finish(stage, network, bytes(trainer.metrics.content), spec, trainer.index, clip_stats, measurements)
+    logger.info(f"time in this run: {format_phase_times(seconds)}")
+    shutil.rmtree(trainer.policy.checkpoints.folder, ignore_errors=True)
+
+
+def _save_untrained(spec: TrainingSpec, layout: Layout, index: ClipIndex, stage: Stage, ranks: DistContext) -> None:
+    """Write the initial weights as the result of a recipe with 0 steps."""
+    classes = _pretrained_classes(spec, layout, index.classes)
+    network = first_network(spec, layout, classes, ranks)
+    # Evaluation looks up labels by name, so the weights store the dataset's spelling.
+    for name, logit in match_classes(index.classes, classes).items():
+        classes[logit] = name
+    _finish(stage, network, b"", spec, replace(index, classes=tuple(classes)), {}, {})
+
+
+def _pretrained_classes(spec: TrainingSpec, layout: Layout, classes: Sequence[str]) -> list[str]:
+    """Return the classes of a model that is evaluated without training.
+
+    If the dataset has only some of the pretrained classes, the model keeps its whole classifier. Dropping the other
+    logits would make the task easier, and the accuracy could no longer be compared with the published one.
+    """
+    for path in start_paths(spec, layout).values():
+        pretrained = read_metadata(path).get("config", {}).get("classes") or []
+        if len(match_classes(classes, pretrained)) == len(classes):
+            return list(pretrained)
+    return list(classes)
 
 
 def _finish(

@@ -18,7 +18,7 @@ from pipeline_lib.loading.dataset import Batch
 from pipeline_lib.loading.index import ClipIndex
 from pipeline_lib.loading.sampling import DROPOUT, generator
 from pipeline_lib.models import batch_norm
-from pipeline_lib.models.build import autocast, autocast_dtype
+from pipeline_lib.models.build import autocast
 from pipeline_lib.objectives.base import Forward, Outputs, TrainModule
 from pipeline_lib.training.checkpoints import CheckpointPolicy
 from pipeline_lib.training.collapse import CollapseMonitor
@@ -44,10 +44,14 @@ Losses: TypeAlias = Callable[[Forward, Outputs], Outputs]
 
 @dataclass(frozen=True)
 class Runtime:
-    """Execution environment of a training process. ``signals`` collects those that ask it to stop."""
+    """Execution environment of a training process.
+
+    ``precision`` is the same on all ranks, and ``signals`` collects the signals that ask this rank to stop.
+    """
 
     device: torch.device
     ranks: DistContext
+    precision: str
     compile: bool
     signals: list[int]
 
@@ -113,10 +117,10 @@ class Trainer:
         self.weights = [parameter for parameter in module.parameters() if parameter.requires_grad]
         self.schedule = scaled(recipe.schedule, recipe.global_batch_size)
         self.optimizer = build_optimizer(module, recipe.optimizer, self.schedule.lr)
-        is_float16 = autocast_dtype(self.runtime.device, recipe.precision) == torch.float16
+        is_float16 = self.runtime.precision == "float16"
         self.scaler = torch.amp.GradScaler(self.runtime.device.type, enabled=is_float16)
         self.average = None if recipe.ema_decay is None else averaged(module, recipe.ema_decay)
-        self.skipped = SkippedSteps(module, recipe.max_skipped_steps)
+        self.skipped = SkippedSteps(module, recipe.max_skipped_steps, may_overflow=is_float16)
         self.times = PhaseTimes(self.runtime.device)
         self._start_time = time.monotonic()
         self._cpu_origin = cpu_seconds()
@@ -142,6 +146,12 @@ class Trainer:
                 self._stop_if_collapsed()
                 if stop and self.step < num_steps:
                     return False
+
+        if self.skipped.count >= num_steps:
+            raise UserError(
+                "the weights were never updated, because the loss or the gradient was not finite in any step. "
+                f"Check the data and the initial weights.{self._float16_advice}"
+            )
         return True
 
     def _stop_if_collapsed(self) -> None:
@@ -157,12 +167,33 @@ class Trainer:
 
     def _train_step(self, batches: Iterator[Batch], lr: float) -> bool:
         """Run one optimizer step. Return True if any rank received a stop signal."""
-        plan = self.batches.plan
+        ranks = self.runtime.ranks
         for group in self.optimizer.param_groups:
             group["lr"] = lr
         self.skipped.remember()
         self.module.begin_step()
 
+        outcome, videos = self._compute_gradients(batches)
+        # GradScaler finds its scale by overflowing. Skipping those steps could leave a short training without updates.
+        while outcome.not_finite == "gradient" and self.scaler.get_scale() > 1:
+            ranks.log(f"step {self.step} overflowed in float16: repeating it with half the loss scale")
+            self.scaler.update()
+            self.optimizer.zero_grad(set_to_none=True)
+            self.skipped.restore()
+            outcome, videos = self._compute_gradients(self.batches.of_step(ranks.rank, self.step))
+
+        with self.times.phase("optimizer"):
+            if outcome.not_finite is None:
+                self._update(outcome.mean_losses, outcome.grad_norm)
+            elif not self.skipped.undo():
+                raise self._not_finite_error(outcome.not_finite, videos)
+            self.scaler.update()
+            self.optimizer.zero_grad(set_to_none=True)
+        return outcome.stop
+
+    def _compute_gradients(self, batches: Iterator[Batch]) -> tuple[_StepOutcome, list[Tensor]]:
+        """Compute a step's unscaled gradients. Return its outcome, and the videos of this rank's micro-batches."""
+        plan = self.batches.plan
         sums: dict[str, torch.Tensor] = {}
         videos: list[torch.Tensor] = []
         for part in plan.parts[self.runtime.ranks.rank]:
@@ -176,20 +207,7 @@ class Trainer:
 
         self.scaler.unscale_(self.optimizer)
         with self.times.phase("communication"):
-            outcome = self._reduce(sums)
-        with self.times.phase("optimizer"):
-            if outcome.not_finite is None:
-                self._update(outcome.mean_losses, outcome.grad_norm)
-            elif outcome.not_finite == "gradient" and self.scaler.get_scale() > 1:
-                # This is how GradScaler finds its scale, so it does not count toward `max_skipped_steps`.
-                self.runtime.ranks.log(
-                    f"step {self.step} overflowed in float16: skipping it, and halving the loss scale"
-                )
-            elif not self.skipped.undo():
-                raise self._not_finite_error(outcome.not_finite, videos)
-            self.scaler.update()
-            self.optimizer.zero_grad(set_to_none=True)
-        return outcome.stop
+            return self._reduce(sums), videos
 
     def _accumulate(self, batch: Outputs, part: Part) -> Outputs:
         """Add a micro-batch's share of the step's gradients, and return its losses."""
@@ -214,7 +232,7 @@ class Trainer:
         return nullcontext()
 
     def _forward(self, batch: Outputs) -> Outputs:
-        with autocast(self.runtime.device, self.recipe.precision):
+        with autocast(self.runtime.device, self.runtime.precision):
             return cast(Outputs, self._model(batch))
 
     def _reduce(self, sums: dict[str, torch.Tensor]) -> _StepOutcome:
@@ -252,13 +270,16 @@ class Trainer:
 
     def _not_finite_error(self, quantity: str, videos: list[torch.Tensor]) -> UserError:
         ids = ", ".join(self.index.ids[row] for row in torch.cat(videos).tolist())
-        float16_advice = " If the model overflows in float16, set recipe.precision: float32."
         return UserError(
             f"the {quantity} is not finite at step {self.step} (recipe.max_skipped_steps: {self.skipped.allowed}). "
             f"Clips of the step are from {ids}. Last good checkpoint: {self.policy.checkpoints.last_path or 'none'}. "
             f"{divergence_advice(self.recipe)}, or inspect those videos. With a higher max_skipped_steps, training "
-            f"resumes from that checkpoint.{float16_advice if self.scaler.is_enabled() else ''}"
+            f"resumes from that checkpoint.{self._float16_advice}"
         )
+
+    @property
+    def _float16_advice(self) -> str:
+        return " If the model overflows in float16, set recipe.precision: float32." if self.scaler.is_enabled() else ""
 
     def _validate(self) -> bool:
         """Validate if due. Return True if the result takes part in model selection."""
@@ -271,7 +292,7 @@ class Trainer:
         # All ranks evaluate with rank 0's BatchNorm statistics, because those are the ones saved.
         self.runtime.ranks.share(module.buffers())
         with self.times.phase("validation"):
-            values = self.validation.run(module, self.step, self.runtime.device)
+            values = self.validation.run(module, self.step, self.runtime.device, self.runtime.precision)
         module.train(was_training)
         self.metrics.validation_done(self.step, values)
         # A monitoring-only curve does not select a model, so it needs no checkpoint.
@@ -366,14 +387,14 @@ class Trainer:
 
     def _precise_bn(self) -> None:
         module = self.eval_module
-        # The other ranks have exited, so SyncBatchNorm cannot be used.
+        # The other ranks only wait, so SyncBatchNorm cannot be used.
         batch_norm.separate(module)
         # Use batches past the last step, which have not contributed to the running statistics.
         batches = self.batches.of_all_ranks(self.recipe.num_steps, self.recipe.precise_bn_batches)
 
         def forward(batch: Batch) -> None:
             torch.manual_seed(0)
-            with autocast(self.runtime.device, self.recipe.precision):
+            with autocast(self.runtime.device, self.runtime.precision):
                 self.losses(module, to_model_input(batch, self.runtime.device))
 
         batch_norm.reestimate(module, forward, batches)

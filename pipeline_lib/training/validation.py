@@ -100,19 +100,20 @@ class Validation:
         )
 
     @torch.no_grad()
-    def run(self, module: nn.Module, step: int, device: torch.device) -> dict[str, float]:
+    def run(self, module: nn.Module, step: int, device: torch.device, precision: str) -> dict[str, float]:
         """Evaluate a model and update ``score``. All ranks must call this together.
 
         Args:
             module: The training wrapper in eval mode.
             step: Number of completed steps, which is stored with the score.
             device: The module's device.
+            precision: The precision in which all ranks train.
 
         Returns:
             Each metric's mean over the videos of all ranks, as ``validation_{name}``, and their number as
             ``validation_videos``.
         """
-        with autocast(device, self.recipe.precision):
+        with autocast(device, precision):
             forward = self.task.forward(module.network, self.modality)  # type: ignore[arg-type]
             sums = self.task.sums(self.index, video_outputs(self.clips, forward, device, self.num_workers))
 

@@ -106,6 +106,9 @@ def choose_device(name: str, *, without_gpu: Literal["refuse", "warn"] = "refuse
         problem = unusable or _explain("no GPU is visible", _DRIVER_ADVICE)
         remedy = "use the device `cpu` instead" if name == "cuda" else "request no GPU, or set CUDA_VISIBLE_DEVICES=-1"
         raise UserError(f"{request}, but {problem}. To run on the CPU, {remedy}.")
+    if unusable and without_gpu == "refuse" and int(os.environ.get("WORLD_SIZE", "1")) > 1:
+        # The ranks on other nodes may use their GPUs, and would wait for this one until the timeout.
+        raise UserError(f"{unusable}. To run all ranks on the CPU, use the device `cpu`.")
     if name == "cuda" or unusable:
         problem = unusable or "hardware.device: cuda, but no CUDA device here"
         logger.warning(f"warning: {problem}: running on the CPU")

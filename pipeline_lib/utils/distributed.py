@@ -50,6 +50,13 @@ class DistContext:
             dist.all_reduce(values)
         return values
 
+    def any(self, condition: bool) -> bool:
+        """Return whether a condition holds on any rank."""
+        conditions = [condition] * self.world_size
+        if self.world_size > 1:
+            dist.all_gather_object(conditions, condition)
+        return any(conditions)
+
     def gather_rows(self, values: torch.Tensor, rows: torch.Tensor, num_rows: int) -> torch.Tensor:
         """Assemble a tensor whose rows are spread over the ranks, in one collective and without host synchronization.
 
@@ -105,12 +112,19 @@ class DistContext:
         if self.world_size == 1:
             return work()
         with ThreadPoolExecutor(1) as pool:
+            if device.type == "cuda":
+                # Each thread has its own current device.
+                pool.submit(torch.cuda.set_device, self.local_rank).result()
             future = pool.submit(work)
             while self.sum(torch.tensor(int(not future.done()), device=device)):
                 if wait([future], timeout=1.0).done:
                     # Raise an error now, and not after the slowest rank.
                     future.result()
             return future.result()
+
+    def on_main(self, work: Callable[[], None], device: torch.device) -> None:
+        """Call ``work`` on rank 0 while the other ranks wait for it, as in ``without_timeout``."""
+        self.without_timeout(work if self.is_main else lambda: None, device)
 
     def broadcast_object(self, value: object) -> object:
         """Broadcast a picklable object from rank 0."""

@@ -102,6 +102,15 @@ def gpu_is_full(error: BaseException) -> bool:
     return isinstance(error, RuntimeError) and _FULL_GPU.search(str(error)) is not None
 
 
+def gpu_may_be_full(error: BaseException) -> bool:
+    """Return whether an operation that failed with this error is worth trying again with less GPU memory.
+
+    PyTorch hides the out-of-memory errors of cuDNN's algorithms, and then reports that it found no engine. That
+    message has other causes too, so it must reach the user if the second attempt fails.
+    """
+    return gpu_is_full(error) or (isinstance(error, RuntimeError) and "unable to find an engine" in str(error))
+
+
 def file_of(error: BaseException) -> str:
     """Return the file that an OS error names (the final name for a temporary file), or "" if none."""
     filename = getattr(error, "filename", None)

@@ -18,7 +18,8 @@ from packed_boxes import make_packed_boxes, tiny_detector
 from packed_set import PackedSet, make_packed_set, measure_strengths, tiny_modist, tiny_teacher, tiny_training
 from simulated_gpu import HERE, counters, environment, on_gpus, server
 from small_fit import write_video
-from tiny_backbones import FAMILIES, tiny_backbone
+from small_networks import built
+from tiny_backbones import FAMILIES, tiny_backbone, tiny_timm_backbone
 
 from flowdistill import compute_flow, load_model
 from flowdistill.__main__ import main
@@ -29,12 +30,14 @@ from pipeline_lib.config.objectives import BUILTIN_OBJECTIVES
 from pipeline_lib.evaluation.evaluate import evaluate
 from pipeline_lib.loading.dataset import clip_loader
 from pipeline_lib.loading.transport import empty_clips
+from pipeline_lib.models.build import autocast, to_device
 from pipeline_lib.models.io import load_weights
 from pipeline_lib.motion.extract import decode_frame, extract_motion
 from pipeline_lib.motion.self_test import moving_texture
 from pipeline_lib.objectives import classification
 from pipeline_lib.orchestration.plan import load_plan
 from pipeline_lib.training.inputs import plan_batches
+from pipeline_lib.training.memory import apply_activation_checkpointing
 from pipeline_lib.training.train import train
 from pipeline_lib.training.trainer import Trainer
 from pipeline_lib.utils.errors import UserError
@@ -118,7 +121,7 @@ def skip_teacher_check() -> None:
 
 
 def test_distillation_runs_on_two_gpus(packed, tmp_path):
-    spec = on_cuda(specified(packed, "distillation", steps=1))
+    spec = on_cuda(specified(packed, "distillation", steps=1, micro_batch_size=2))
     results = on_gpus(training, spec, packed.root, tmp_path, skip_teacher_check, world_size=2)
     for rank, result in enumerate(results):
         assert result["devices_used"] == 1 << rank and result["dtypes"] == {torch.bfloat16}
@@ -157,7 +160,8 @@ def stop_after_two_steps() -> None:
     train_step = Trainer._train_step
 
     def step(self, *arguments):
-        self.runtime.signals[:] = [signal.SIGUSR1] if self.step == 1 else []
+        # The other ranks have to learn of the signal from rank 0.
+        self.runtime.signals[:] = [signal.SIGUSR1] if self.step == 1 and self.runtime.ranks.is_main else []
         return train_step(self, *arguments)
 
     Trainer._train_step = step
@@ -216,13 +220,58 @@ def test_an_objective_trains_in_float16_as_on_the_cpu(objective, packed, boxes, 
     assert actual["grad_norm"][0] == pytest.approx(expected["grad_norm"][0], rel=0.2)
 
 
+def training_on_mixed_gpus(majors: str, *arguments) -> dict:
+    os.environ["SIMULATED_GPU_MAJOR"] = majors[int(os.environ["RANK"])]
+    return training(*arguments)
+
+
 @pytest.mark.slow
-def test_overflows_are_skipped_and_the_loss_scale_survives_resuming(packed, tmp_path):
-    spec = on_cuda(specified(packed, steps=7))
-    on_gpus(training, spec, packed.root, tmp_path / "whole", world_size=2, **TURING)
-    assert 0 < len(losses(tmp_path / "whole")) < 7
-    on_gpus(training, spec, packed.root, tmp_path / "resumed", stop_after_two_steps, world_size=2, **TURING)
-    on_gpus(training, spec, packed.root, tmp_path / "resumed", world_size=2, **TURING)
+def test_all_ranks_train_in_float16_if_one_gpu_lacks_bfloat16(packed, tmp_path):
+    spec = on_cuda(specified(packed, micro_batch_size=2, val_every=2, precise_bn_batches=1))
+    for majors in ("77", "87", "78"):
+        arguments = (spec, packed.root, tmp_path / majors, partial(start_with_scale, 64))
+        ranks = on_gpus(training_on_mixed_gpus, majors, *arguments, world_size=2)
+        assert [result["dtypes"] for result in ranks] == [{torch.float16}] * 2
+        assert_same_training(tmp_path / majors, tmp_path / "77", 1e-6)
+
+
+LARGE_SCALE = 2.0**18
+
+
+def attempted_scales(initial_scale: float, *arguments) -> list[float]:
+    """Train in a rank, and return the loss scale of every attempt at a step."""
+    scales = []
+    compute_gradients = Trainer._compute_gradients
+
+    def recorded(self, batches):
+        scales.append(self.scaler.get_scale())
+        return compute_gradients(self, batches)
+
+    Trainer._compute_gradients = recorded
+    start_with_scale(initial_scale)
+    training(*arguments)
+    return scales
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("objective", ["classification", "modist"])
+def test_a_step_that_overflows_is_repeated_and_leaves_no_trace(objective, packed, tmp_path):
+    spec = on_cuda(specified(packed, objective))
+    (scales,) = on_gpus(attempted_scales, LARGE_SCALE, spec, packed.root, tmp_path / "repeated", **TURING)
+    (direct,) = on_gpus(attempted_scales, scales[-1], spec, packed.root, tmp_path / "direct", **TURING)
+    assert len(scales) > len(direct) == len(losses(tmp_path / "repeated")) == 2
+    assert_same_training(tmp_path / "repeated", tmp_path / "direct", 1e-3)
+
+
+@pytest.mark.slow
+def test_the_loss_scale_survives_resuming(packed, tmp_path):
+    spec = on_cuda(specified(packed, steps=3, micro_batch_size=2))
+    run = partial(on_gpus, attempted_scales, LARGE_SCALE, spec, packed.root, world_size=2, **TURING)
+    whole, other_rank = run(tmp_path / "whole")
+    before, _ = run(tmp_path / "resumed", stop_after_two_steps)
+    after, _ = run(tmp_path / "resumed")
+    assert before[-1] < LARGE_SCALE and after
+    assert before + after == whole == other_rank
     assert_same_training(tmp_path / "resumed", tmp_path / "whole", 1e-6)
 
 
@@ -233,8 +282,78 @@ def poison_gradients() -> None:
 
 
 def test_a_gradient_that_no_loss_scale_makes_finite_stops_the_training(packed, tmp_path):
-    with pytest.raises(UserError, match=r"gradient.*step 1.*float32"):
+    with pytest.raises(UserError, match=r"gradient.*step 0.*float32"):
         on_gpus(training, on_cuda(specified(packed)), packed.root, tmp_path, poison_gradients, **TURING)
+
+
+@pytest.mark.slow
+def test_a_training_that_skips_every_step_fails_also_when_it_is_resumed(packed, tmp_path):
+    spec = on_cuda(specified(packed, max_skipped_steps=2))
+    for _ in range(2):
+        with pytest.raises(UserError, match="never updated"):
+            on_gpus(training, spec, packed.root, tmp_path, poison_gradients, **TURING)
+    assert not (tmp_path / "weights.safetensors").exists()
+
+
+# Memory
+
+
+def peak_bytes(name: str, options: dict, num_clips: int) -> list[int]:
+    """Return the peak memory of a pass without and with activation checkpointing."""
+    gpu = torch.device("cuda")
+    network = to_device(built(name, **options), gpu).train()
+    side = network.input.side or 224
+    clips = torch.empty(num_clips, 3, network.input.num_frames or 16, side, side, device=gpu)
+    peaks = []
+    for prepare in (torch.nn.Identity(), apply_activation_checkpointing):
+        prepare(network)
+        network.zero_grad()
+        torch.cuda.reset_peak_memory_stats()
+        with autocast(gpu, "bfloat16"):
+            loss = network(clips).sum()
+        loss.backward()
+        peaks.append(torch.cuda.max_memory_allocated() - clips.nbytes)
+    return peaks
+
+
+LARGE_MODELS = ["s3dg_slim", "r2plus1d_18", "slow_r50", "torchvision/mvit_v2_s", "torchvision/swin3d_t"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", [*LARGE_MODELS, *FAMILIES, "resnet50", "vit_tiny_patch16_224"])
+def test_activation_checkpointing_lowers_the_peak_memory(name, tmp_path):
+    server().submit(exec, "import pipeline_lib.models.backbone, transformers.modeling_utils").result()
+    if name in LARGE_MODELS:
+        arguments = (name, {}, 8)
+    elif name in FAMILIES:
+        arguments = ("hub", {"backbone": tiny_backbone(name, tmp_path, depth=32)}, 4096)
+    else:
+        arguments = ("hub", {"backbone": tiny_timm_backbone(name, tmp_path)}, 8)
+    # A newer GPU would use cuDNN's attention, which is not simulated.
+    ((plain, checkpointed),) = on_gpus(peak_bytes, *arguments, values=False, SIMULATED_GPU_MAJOR="8")
+    assert checkpointed < 0.75 * plain
+
+
+NO_ENGINE = "FIND was unable to find an engine to execute this computation"
+
+
+def find_no_engine(is_out_of_memory: bool) -> None:
+    """Fail as cuDNN does, either until activation checkpointing is enabled, or always."""
+
+    def fail(module, _):
+        if hasattr(module, "network") and not (is_out_of_memory and "forward" in vars(module.network.blocks()[0])):
+            raise RuntimeError(NO_ENGINE)
+
+    torch.nn.modules.module.register_module_forward_pre_hook(fail)
+
+
+@pytest.mark.slow
+def test_checkpointing_is_tried_if_cudnn_finds_no_engine(packed, tmp_path):
+    run = partial(on_gpus, training, on_cuda(specified(packed)), packed.root, tmp_path, values=False)
+    with pytest.raises(UserError, match=NO_ENGINE):
+        run(partial(find_no_engine, is_out_of_memory=False))
+    run(partial(find_no_engine, is_out_of_memory=True))
+    assert (tmp_path / "weights.safetensors").is_file()
 
 
 # The cost of a step

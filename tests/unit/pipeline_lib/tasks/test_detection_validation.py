@@ -45,6 +45,6 @@ def test_videos_whose_middle_keyframe_is_empty_do_not_count_as_mistakes(tmp_path
     module = torch.nn.Module()
     module.network = torch.nn.Identity()
     validation = Validation(index, spec.recipe, Perfect(), "rgb", 8, DistContext(), 0)
-    actual = validation.run(module, 1, torch.device("cpu"))
+    actual = validation.run(module, 1, torch.device("cpu"), "float32")
     assert actual.pop("validation_videos") > 0
     assert actual == pytest.approx({"validation_loss": -np.log(0.9), "validation_top1": 1.0}, abs=1e-6)

@@ -9,18 +9,30 @@ from pathlib import Path
 import pytest
 import torch
 from packed_set import PackedSet, make_packed_set, tiny_training
-from small_networks import noise, small
+from small_networks import built, noise, small
+from tiny_backbones import FAMILIES as HUB_FAMILIES
+from tiny_backbones import tiny_backbone, tiny_timm_backbone
 from torch import nn
 
 from flowdistill.__main__ import main
 from pipeline_lib.models.batch_norm import batch_norms
 from pipeline_lib.models.io import load_weights
-from pipeline_lib.training.train import apply_activation_checkpointing, fits, train
+from pipeline_lib.training.memory import apply_activation_checkpointing, fits
+from pipeline_lib.training.train import train
 from pipeline_lib.training.trainer import Trainer
 from pipeline_lib.utils.distributed import DistContext
 from pipeline_lib.utils.errors import UserError
 
-FAMILIES = ["s3dg_slim", "r2plus1d_18", "slow_r50", "torchvision/mvit_v2_s", "torchvision/swin3d_t"]
+FAMILIES = [
+    "s3dg_slim",
+    "s3dg_predicted_flow",
+    "r2plus1d_18",
+    "slow_r50",
+    "torchvision/mvit_v2_s",
+    "torchvision/swin3d_t",
+]
+SMALL_FAMILIES = ["motion_net_small", "motion_encoder", "motion_fisher"]
+TIMM_FAMILIES = ["test_resnet", "test_efficientnet", "test_vit"]
 
 
 @contextmanager
@@ -43,7 +55,9 @@ def kept_bytes(network: nn.Module, clip: torch.Tensor) -> tuple[int, dict[str, t
     """Run a step, and return the bytes saved for backward along with the resulting gradients and statistics."""
     torch.manual_seed(3)
     with fake_gpu() as kept:
-        loss = network(clip).square().sum()
+        # Distillation also reads intermediate layers.
+        outputs = network.compute(clip, (network.endpoints[0], "logits"))
+        loss = outputs["logits"].square().sum() + outputs[network.endpoints[0]].mean()
         at_most = kept()
     loss.backward()
     grads = {name: parameter.grad for name, parameter in network.named_parameters() if parameter.grad is not None}
@@ -51,9 +65,16 @@ def kept_bytes(network: nn.Module, clip: torch.Tensor) -> tuple[int, dict[str, t
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", FAMILIES)
-def test_checkpointing_saves_memory_with_the_same_gradients_and_statistics(name: str) -> None:
-    plain = small(name, dropout=0.5).train()
+@pytest.mark.parametrize("name", [*FAMILIES, *SMALL_FAMILIES, *HUB_FAMILIES, *TIMM_FAMILIES])
+def test_checkpointing_saves_memory_with_the_same_gradients_and_statistics(name: str, tmp_path: Path) -> None:
+    if name in FAMILIES:
+        plain = small(name, dropout=0.5)
+    elif name in SMALL_FAMILIES:
+        plain = built(name, dropout=0.5)
+    else:
+        save_backbone = tiny_backbone if name in HUB_FAMILIES else tiny_timm_backbone
+        plain = built("hub", backbone=save_backbone(name, tmp_path), dropout=0.5)
+    plain.train()
     checkpointed = copy.deepcopy(plain)
     apply_activation_checkpointing(checkpointed)
     # The EMA model is also a copy.
@@ -62,7 +83,8 @@ def test_checkpointing_saves_memory_with_the_same_gradients_and_statistics(name:
     kept, expected = kept_bytes(plain, clip)
     for network in (checkpointed, copied):
         less, actual = kept_bytes(network, clip)
-        assert less < 0.6 * kept
+        # The other models have too few layers to save much. Their large versions are measured on a simulated GPU.
+        assert less < 0.6 * kept or name not in FAMILIES
         assert actual.keys() == expected.keys()
         assert all(torch.equal(actual[key], tensor) for key, tensor in expected.items())
 
@@ -122,7 +144,7 @@ def test_a_small_gpu_enables_checkpointing_and_gives_the_same_weights(
         assert not any(norm.training for norm in batch_norms(module))
         return fits_in_memory
 
-    monkeypatch.setattr("pipeline_lib.training.train.fits_in_memory", tried)
+    monkeypatch.setattr("pipeline_lib.training.memory.fits_in_memory", tried)
     train(spec, packed.root, tmp_path / "small", 0)
     assert ("activations" in capsys.readouterr().err) == computed_again
     expected, actual = (load_weights(tmp_path / name / "weights.safetensors")[0] for name in ("large", "small"))
@@ -133,13 +155,13 @@ def test_a_small_gpu_enables_checkpointing_and_gives_the_same_weights(
 def test_all_ranks_enable_checkpointing_if_one_runs_out_of_memory(
     packed: PackedSet, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    # This rank has enough memory, but the all-reduce reports that another one does not.
-    monkeypatch.setattr(DistContext, "sum", lambda _, values: values + 1)
+    # This rank has enough memory, but another one does not.
+    monkeypatch.setattr(DistContext, "any", lambda *_: True)
     used: list[nn.Module] = []
 
     def noted(module: nn.Module) -> None:
         used.append(module)
-        # Stop once the decision is made, because training cannot work with the patched sum.
+        # Stop once the decision is made.
         raise KeyboardInterrupt
 
     monkeypatch.setattr("pipeline_lib.training.train.apply_activation_checkpointing", noted)
@@ -158,17 +180,17 @@ def test_other_errors_in_the_memory_check_are_not_treated_as_out_of_memory() -> 
         fits(network, broken, 0, torch.device("cpu"))
 
 
-@pytest.mark.parametrize("micro_batch_size", [None, 2])
+@pytest.mark.parametrize("sync_bn", [False, True])
 def test_gpu_out_of_memory_gives_one_error_with_remedies(
-    packed: PackedSet, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, micro_batch_size: int | None
+    packed: PackedSet, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, sync_bn: bool
 ) -> None:
     def full(*_: object) -> None:
         raise torch.OutOfMemoryError("CUDA out of memory")
 
     monkeypatch.setattr(Trainer, "_forward", full)
     with pytest.raises(UserError, match=r"hardware\.activation_checkpointing: auto") as refused:
-        plain = tiny_training(packed, recipe={"micro_batch_size": micro_batch_size})
+        plain = tiny_training(packed, recipe={"sync_bn": sync_bn})
         hardware = plain.hardware.model_copy(update={"activation_checkpointing": "never"})
         train(plain.model_copy(update={"hardware": hardware}), packed.root, tmp_path / "run", 0)
-    # A fixed micro-batch size does not shrink with more GPUs.
-    assert ("use more GPUs" in str(refused.value)) == (micro_batch_size is None)
+    # Only a synchronized micro-batch shrinks with more GPUs.
+    assert ("use more GPUs" in str(refused.value)) == sync_bn

@@ -6,6 +6,7 @@ import sys
 import time
 from collections.abc import Callable
 from contextlib import suppress
+from datetime import timedelta
 from pathlib import Path
 
 import pytest
@@ -63,6 +64,45 @@ def test_losses_on_two_ranks_match_one_process(packed, tmp_path):
     one, two = (load_weights(tmp_path / name / "weights.safetensors")[0] for name in ("one", "two"))
     for name, tensor in one.items():
         assert torch.allclose(two[name].float(), tensor.float(), rtol=1e-2, atol=1e-3), name
+
+
+@pytest.mark.slow
+def test_all_ranks_validate_with_the_batch_norm_statistics_that_are_saved(packed, tmp_path, monkeypatch):
+    spec = in_pairs(packed, steps=1, val_every=1, batch_norm_momentum=1.0)
+    train_in_processes(spec, packed, tmp_path / "two", 2)
+    weights = load_weights(tmp_path / "two" / "weights.safetensors")[0]
+
+    def validate_saved_weights(self, validate=Trainer._validate):
+        self.module.network.load_state_dict(weights)
+        return validate(self)
+
+    monkeypatch.setattr(Trainer, "_validate", validate_saved_weights)
+    train(spec, packed.root, tmp_path / "one", 0)
+    expected = lines(tmp_path / "one")[-1]["validation_loss"]
+    assert lines(tmp_path / "two")[-1]["validation_loss"] == pytest.approx(expected, rel=2e-6)
+
+
+def finish_slowly(*arguments) -> None:
+    def run(self, run=Trainer.run):
+        has_ended = run(self)
+        # The timeout is shortened only now, because the ranks may start far apart on a busy machine.
+        self.runtime.ranks.barrier()
+        torch.distributed.group.WORLD.set_timeout(timedelta(seconds=4))
+        return has_ended
+
+    def final_network(self, final_network=Trainer.final_network):
+        time.sleep(6)
+        return final_network(self)
+
+    Trainer.run = run
+    Trainer.final_network = final_network
+    train_as_rank(*arguments)
+
+
+@pytest.mark.slow
+def test_the_final_work_of_rank_0_may_outlast_the_collective_timeout(packed, tmp_path):
+    train_in_processes(in_pairs(packed, steps=1), packed, tmp_path / "run", 2, finish_slowly)
+    assert (tmp_path / "run" / "weights.safetensors").is_file()
 
 
 # The cases are R(2+1)D's 4 groups, a scaled-down version of S3D-G's 56, and a smaller last group.

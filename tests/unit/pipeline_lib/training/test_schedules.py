@@ -93,7 +93,7 @@ def test_accumulation_gives_the_papers_batch_size_on_any_number_of_devices(
 
 
 def test_without_a_batch_norm_size_the_batch_is_divided_among_devices():
-    assert plan_batches(recipe(micro_batch_size=None), 4).micro_batch == 84
+    assert plan_batches(recipe(micro_batch_size=None), 4).micro_batch == 336
     assert plan_batches(recipe(micro_batch_size=None), 4, synchronized=True).micro_batch == 84
 
 
@@ -126,14 +126,13 @@ def test_every_clip_has_equal_weight_on_any_number_of_ranks(total, size, world_s
     }
     assert all(weight == pytest.approx(part.num_clips / total) for part, weight in weights.items())
     assert sum(weights.values()) == pytest.approx(1.0)
-    # Random numbers and groups match single-process training, unless each device's clips form one group.
+    # Random numbers and groups match single-process training.
     numbers = [part.number for rank_parts in plan.parts for part in rank_parts if part.counts]
     assert len(set(numbers)) == len(numbers)
-    if size is not None:
-        alone = plan_batches(settings, 1, synchronized)
-        assert plan.groups == alone.groups
-        if not synchronized:
-            assert {part.number: part for part in weights} == {part.number: part for part in alone.parts[0]}
+    alone = plan_batches(settings, 1, synchronized)
+    assert plan.groups == alone.groups
+    if not synchronized:
+        assert {part.number: part for part in weights} == {part.number: part for part in alone.parts[0]}
     assert str(total) in plan.describe()
 
 
