@@ -1,8 +1,10 @@
-"""Share this machine's cores and GPUs among jobs. On a cluster, the profile sets these resources instead."""
+"""Share this machine's cores and GPUs among jobs, and fit a training's request to the limits of a cluster profile."""
 
 from snakemake.exceptions import WorkflowError
 
 from pipeline_lib.orchestration.runtime.lifecycle import exit_on_user_error
+from pipeline_lib.orchestration.runtime.profiles import GPU_RESOURCES
+from pipeline_lib.planning.placement import GpuLimit, min_gpus
 from pipeline_lib.utils.cpu import cores, visible_cores
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.gpu import CORES_PER_GPU, usable_gpus
@@ -27,20 +29,51 @@ def gpu_permille(num_gpus):
 
 
 @exit_on_user_error()
+def replicate_of(wildcards):
+    return PLAN.replicate(wildcards.experiment, wildcards.split, wildcards.seed)
+
+
 def training_gpus(wildcards):
-    replicate = PLAN.replicate(wildcards.experiment, wildcards.split, wildcards.seed)
-    return CONFIG.hardware.gpus_per_training or replicate.useful_gpus(NUM_GPUS)
+    """Return the number of this machine's GPUs that a training uses."""
+    return GpuLimit.of_machine(NUM_GPUS, CONFIG.hardware).place(replicate_of(wildcards).recipe).gpus
+
+
+def cluster_placement(wildcards):
+    """Return a training's rule, and its nodes and GPUs within the profile's limits, or None if it runs on the CPU."""
+    replicate = replicate_of(wildcards)
+    rule_name = replicate.trained.stage
+    placement = FLAGS.resources.limit(rule_name).place(replicate.recipe)
+    return rule_name, None if CONFIG.hardware.device == "cpu" else placement
+
+
+def cluster_resource(name):
+    """Build the function that gives one resource of a training. Snakemake leaves out a resource that is None."""
+    return lambda wildcards: FLAGS.resources.request(*cluster_placement(wildcards)).get(name)
+
+
+CLUSTER_RESOURCES = {name: cluster_resource(name) for name in GPU_RESOURCES}
+
+
+def training_threads(wildcards):
+    rule_name, placement = cluster_placement(wildcards)
+    cluster_threads = FLAGS.resources.threads(rule_name, placement) if placement else 0
+    return cluster_threads or gpu_threads(training_gpus(wildcards), CONFIG.hardware.num_threads * CORES_PER_THREAD)
 
 
 @exit_on_user_error()
-def launcher(num_gpus):
-    """Return the command that starts a job. If the machine has GPUs, the command first reserves `num_gpus` of them."""
+def training_launcher(wildcards):
+    requested = CONFIG.hardware.gpus_per_training
+    if requested and requested > NUM_GPUS > 0:
+        raise UserError(f"hardware.gpus_per_training: {requested}, but only {NUM_GPUS} GPUs are available. Reduce it.")
+    return launcher(training_gpus(wildcards), min_gpus(replicate_of(wildcards).recipe))
+
+
+def launcher(num_gpus, least=1):
+    """Return the command that starts a job. If the machine has GPUs, it first reserves `least` to `num_gpus`."""
     if not NUM_GPUS:
         return "python"
-    if num_gpus > NUM_GPUS:
-        raise UserError(f"hardware.gpus_per_training: {num_gpus}, but only {NUM_GPUS} GPUs are available. Reduce it.")
     hold = f"env PIPELINE_CORES={gpu_threads(num_gpus) // CORES_PER_THREAD} python -m pipeline_lib.utils.gpu"
-    count = num_gpus if CONFIG.hardware.gpus_per_training else f"1-{num_gpus}"
+    count = num_gpus if CONFIG.hardware.gpus_per_training else f"{least}-{num_gpus}"
     return f"{hold} 1 python" if num_gpus == 1 else f"{hold} {count} torchrun --standalone"
 
 

@@ -57,10 +57,11 @@ rule train_teacher:
     priority: 10
     conda:
         "../envs/training.yaml"
-    threads: lambda wildcards: gpu_threads(training_gpus(wildcards), CONFIG.hardware.num_threads * CORES_PER_THREAD)
+    threads: training_threads
     resources:
+        **CLUSTER_RESOURCES,
         # A cluster profile replaces this with torchrun (docs/cluster-reference.md).
-        launcher=lambda wildcards: launcher(training_gpus(wildcards)),
+        launcher=training_launcher,
         gpu_permille=lambda wildcards: gpu_permille(training_gpus(wildcards)),
     params:
         arguments=stage_arguments("train"),

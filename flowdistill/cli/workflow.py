@@ -4,7 +4,7 @@ import logging
 import os
 import shlex
 from contextlib import chdir
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Literal
 
@@ -244,11 +244,17 @@ def estimate(
     from pipeline_lib.utils.text import text_table
 
     common.reject_options("--profile", cores=profile and cores)
+    requested = target
     target = config.resolve(target)
     plan = config.plan
     hardware = plan.configuration.hardware
     target = plan.report_name(target)
     limits = Limits.of_profile(find_profile(find_project(), profile)) if profile else Limits.of_machine(cores, hardware)
+    if limits.has_cluster_gpus and hardware.device == "auto" and plan.sources.chosen_presets:
+        # `preset: auto` has looked for a GPU on this machine, whereas the workflow counts those of the cluster.
+        config = replace(config, settings=[*(config.settings or ()), "hardware.device=cuda"])
+        config.resolve(requested)
+        plan = config.plan
 
     bounds, assumption = speed_range(plan, limits)
     on_gpu = bounds[0] is not None
@@ -257,6 +263,10 @@ def estimate(
     rows = []
     for stages in zip(*(workload(plan, target, speeds) for speeds in bounds), strict=True):
         fast, slow = (asdict(stage) | {"days": limits.days(stage)} for stage in stages)
+        del fast["recipe"]
+        fast["gpus_per_job"] = limits.placement(stages[0]).gpus if stages[0].gpu_hours else 0
+        if fast["gpus_per_job"] > 1:
+            fast["basis"] += f", on {fast['gpus_per_job']} GPUs"
         rows.append(fast | {key: [fast[key], slow[key]] for key in keys})
     if as_json:
         common.print_json(rows)

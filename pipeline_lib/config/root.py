@@ -47,7 +47,7 @@ class Hardware(Section):
     num_threads: PositiveInt = 2
     """Threads for training on the CPU. Fixed rather than detected, because it determines the summation order."""
     gpus_per_training: PositiveInt | None = Field(default=None, exclude=True)
-    """Local GPUs per training, with one torchrun process each. null: all free GPUs that the recipe can use.
+    """The most local GPUs per training, which waits for as many as its recipe can use. null: all that are free.
 
     Cluster profiles set their own number.
     """

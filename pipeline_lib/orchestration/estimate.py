@@ -22,12 +22,14 @@ from pipeline_lib.config.motions import METHODS
 from pipeline_lib.config.proposals import PersonDetector, TorchvisionDetector
 from pipeline_lib.config.registry import streams
 from pipeline_lib.config.root import Hardware
+from pipeline_lib.config.training import Recipe
 from pipeline_lib.datasets.annotation_files import annotation_paths, read_listing
 from pipeline_lib.datasets.matching import apply_filter
 from pipeline_lib.datasets.schema import all_keyframes
 from pipeline_lib.orchestration.plan import Plan
 from pipeline_lib.orchestration.reruns import Reruns
-from pipeline_lib.orchestration.runtime.profiles import find_profile_file, gpus_by_rule, open_profile
+from pipeline_lib.orchestration.runtime.profiles import ClusterResources, find_profile_file, open_profile
+from pipeline_lib.planning.placement import GpuLimit, Placement
 from pipeline_lib.planning.replicate import Replicate
 from pipeline_lib.synthetic.videos import KEYFRAME_GAP
 from pipeline_lib.utils.cpu import cores as cores_here
@@ -97,6 +99,7 @@ class StageCost:
     gpu_hours: float | None = 0.0
     basis: str = ""
     rule: str = ""
+    recipe: Recipe | None = None
 
 
 @dataclass(frozen=True)
@@ -367,7 +370,7 @@ def _training(plan: Plan, replicate: Replicate, num_replicates: int, speeds: Spe
         recipe = recipe.in_steps(round(dataset_size(plan, replicate.dataset).train * replicate.trained.train_fraction))
     gmacs = replicate.objective.passes * _gmacs(replicate) + (_gmacs(replicate.teacher) if replicate.teacher else 0.0)
     clips = num_replicates * recipe.num_steps * recipe.global_batch_size
-    stage = StageCost("training", replicate.experiment, num_replicates, rule=replicate.trained.stage)
+    stage = StageCost("training", replicate.experiment, num_replicates, rule=replicate.trained.stage, recipe=recipe)
     stage.basis = f"{recipe.steps:,} steps × {recipe.global_batch_size} clips × {gmacs:.1f} GMACs"
     has_rgb = any("rgb" in streams(source.trained.modality) for source in (replicate, replicate.teacher) if source)
     num_rgb_frames = has_rgb * recipe.sampling.num_frames * (2 if recipe.sampling.frame_offset else 1)
@@ -422,7 +425,7 @@ class Limits:
         jobs: Maximum number of concurrent jobs, or None if only the cores limit it.
         cores: Cores of the local machine, or None on a cluster.
         threads: Cores per job, for the rules that set it.
-        gpus: GPUs per job, by rule.
+        gpus: The most that a local training may have, or the resources of a cluster's rules.
         num_gpus: GPUs of the local machine. 0 if it has none, and on a cluster.
         about: Human-readable description of the limits.
     """
@@ -430,7 +433,7 @@ class Limits:
     jobs: int | None
     cores: int | None
     threads: Mapping[str, int]
-    gpus: Mapping[str, int]
+    gpus: GpuLimit | ClusterResources
     num_gpus: int
     about: str
 
@@ -442,14 +445,14 @@ class Limits:
         training_rules = ("train_teacher", "train_baseline", "distill", "pretrain", "finetune")
         threads = dict.fromkeys(training_rules, hardware.num_threads)
         description = f"one machine of {num_cores} cores" + (f" and {num_gpus} GPUs" if num_gpus > 1 else "")
-        gpus = dict.fromkeys(training_rules, hardware.gpus_per_training or num_gpus)
+        gpus = GpuLimit.of_machine(num_gpus, hardware)
         return cls(None, num_cores, threads, gpus, num_gpus, description)
 
     @classmethod
     def of_profile(cls, folder: Path) -> Self:
         """Read the limits from a Snakemake profile. Raise ``UserError`` if it is unreadable."""
-        gpus = gpus_by_rule(folder)
         with open_profile(folder) as options:
+            gpus = ClusterResources.parse(options)
             jobs = options.get("jobs")
             threads = {rule: int(value) for rule, value in (options.get("set_threads") or {}).items()}
         path = find_profile_file(folder)
@@ -457,18 +460,35 @@ class Limits:
             return cls(jobs, None, threads, gpus, 0, f"{path} ({jobs} jobs at a time)")
         return cls(None, cores_here(), threads, gpus, len(usable_gpus()), f"{path} (no job limit)")
 
+    @property
+    def has_cluster_gpus(self) -> bool:
+        """Whether jobs are submitted to GPUs."""
+        return self.cores is None and isinstance(self.gpus, ClusterResources) and self.gpus.has_gpus
+
+    def placement(self, stage: StageCost) -> Placement:
+        """Return the GPUs of each job of a stage, as the workflow requests them. Only a training uses several."""
+        if stage.recipe is None or not stage.gpu_hours:
+            return Placement(1, 1)
+        limit = self.gpus if isinstance(self.gpus, GpuLimit) else self.gpus.limit(stage.rule)
+        return limit.place(stage.recipe)
+
     def days(self, stage: StageCost) -> float | None:
         """Estimate the wall-clock days of a stage, or return None if its hours are unknown."""
         if stage.cpu_hours is None or stage.gpu_hours is None:
             return None
         is_shared = self.cores is not None and stage.rule in _SHARE_CORES
-        threads = self.threads.get(stage.rule, max(1, (self.cores or 1) // max(2, stage.jobs)) if is_shared else 1)
+        threads = max(1, (self.cores or 1) // max(2, stage.jobs)) if is_shared else 1
+        placement = self.placement(stage)
+        if isinstance(self.gpus, ClusterResources):
+            threads = self.gpus.threads(stage.rule, placement) or threads
+        threads = placement.nodes * self.threads.get(stage.rule, threads)
+
         parallel = stage.jobs
         if self.cores is not None:
             parallel = min(parallel, max(1, self.cores // threads))
         if self.jobs is not None:
             parallel = min(parallel, self.jobs)
-        gpus = max(1, self.gpus.get(stage.rule, 1))
+        gpus = placement.gpus
         gpu_jobs = parallel if self.jobs is not None else min(stage.jobs, max(1, self.num_gpus // gpus))
         cores = parallel * threads
         if stage.gpu_hours and self.cores is not None:
@@ -498,7 +518,7 @@ def speed_range(plan: Plan, limits: Limits) -> SpeedRange:
     rates = measured["rates"] if measured and gpu.name in ("", measured["gpu"]) else {}
 
     device = plan.configuration.hardware.device
-    has_gpu = rates or limits.num_gpus or (limits.cores is None and any(limits.gpus.values()))
+    has_gpu = rates or limits.num_gpus or limits.has_cluster_gpus
     if device == "cpu" or (device == "auto" and not has_gpu):
         return _ON_CPU
 
@@ -574,7 +594,7 @@ def remaining_cost(reruns: Reruns) -> RemainingCost:
     flags = reruns.flags
     hardware = plan.configuration.hardware
     if flags.profile and not flags.is_local:
-        limits = Limits.of_profile(flags.profile)
+        limits = replace(Limits.of_profile(flags.profile), gpus=flags.resources)
     else:
         limits = Limits.of_machine(flags.cores, hardware)
     # Rates that were measured on a GPU node say nothing about jobs that run here without a GPU.

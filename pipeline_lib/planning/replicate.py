@@ -1,6 +1,5 @@
 """Describe one replicate of an experiment: its result paths, its job specs and the replicates that it depends on."""
 
-import math
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field, replace
 from functools import cached_property
@@ -341,17 +340,6 @@ class Replicate:
         """
         recipe = self.configuration.recipe_of(self.trained)
         return recipe.downscaled(self.configuration.debug_scale).model_copy(update={"source": ""})
-
-    def useful_gpus(self, available: int) -> int:
-        """Return the number of GPUs to use, at most ``available``, without changing the BatchNorm batch size."""
-        total = self.recipe.global_batch_size
-        size = self.recipe.micro_batch_size
-        if size is None or available < 2:
-            return 1
-        if self.recipe.sync_bn:
-            return min(available, total % size or size)
-        num_micro_batches = math.ceil(total / size)
-        return math.ceil(num_micro_batches / math.ceil(num_micro_batches / available))
 
     @cached_property
     def training(self) -> TrainingSpec:

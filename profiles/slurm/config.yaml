@@ -38,13 +38,8 @@ set-threads:
   features: 8
   infer: 8
   embed: 8
-  train_teacher: 64                           # the cores of a node, which decode for all its GPUs
-  train_baseline: 64
-  distill: 64
-  pretrain: 64
-  finetune: 16
 
-# If the GPUs are in a separate partition, add `slurm_partition: gpu` to each rule below with `gpu` or `gres`.
+# If the GPUs are in a separate partition, add `slurm_partition: gpu` to each rule below with `gpu` or `max_gres`.
 set-resources:
   manifest: {runtime: 720, mem_mb: "16000 * min(attempt, 3)"}
   extract_frames: {runtime: "240 * min(attempt, 3)", mem_mb: "8000 * min(attempt, 3)"}
@@ -59,13 +54,16 @@ set-resources:
   time_inference: {runtime: 60, mem_mb: "16000 * min(attempt, 3)", gpu: 1}
   infer: {runtime: "240 * min(attempt, 3)", mem_mb: "16000 * min(attempt, 3)", gpu: 1}   # predict and features with --profile
   embed: {runtime: "240 * min(attempt, 3)", mem_mb: "16000 * min(attempt, 3)", gpu: 1}
-  # Training memory does not grow with retries: most of them follow a time limit, and SLURM refuses more than a node has.
-  # `gres` is the number of GPUs per node. With several GPUs, the job must be launched by torchrun.
-  train_teacher: &training {gres: "gpu:8", runtime: 1440, mem_mb: 128000, launcher: torchrun.sh}
+  # The most that a training may have. Each job requests only the GPUs that its recipe can use (docs/cluster-reference.md).
+  train_teacher: &training
+    max_gres: "gpu:8"                         # GPUs per node, or with their type: "gpu:a100:8"
+    max_nodes: 1
+    threads_per_gpu: 8                        # cores that decode for each GPU
+    # This does not grow with retries: most of them follow a time limit, and SLURM refuses more than a node has.
+    mem_mb: max(32000, 2000 * threads)
+    runtime: 1440
+    launcher: torchrun.sh                     # starts one process per GPU
   train_baseline: *training
   distill: *training
   pretrain: *training
-  finetune: {gres: "gpu:1", runtime: 480, mem_mb: 64000, launcher: torchrun.sh}
-  # To train on N nodes, add `nodes: N`, `tasks: N` (one torchrun per node), `mpi: srun` (the rule starts its own tasks)
-  # and `tasks_per_gpu: 0` (otherwise the executor requests N tasks per GPU). The global batch size stays the same, and
-  # the first line of the job's log shows how it is divided among the GPUs.
+  finetune: {max_gres: "gpu:1", threads_per_gpu: 16, mem_mb: 64000, runtime: 480, launcher: torchrun.sh}

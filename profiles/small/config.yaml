@@ -44,7 +44,7 @@ set-threads:
   pretrain: 8
   finetune: 8
 
-# If the GPUs are in a separate partition, add `slurm_partition: gpu` to each rule below with `gpu` or `gres`.
+# If the GPUs are in a separate partition, add `slurm_partition: gpu` to each rule below with `gpu` or `max_gres`.
 set-resources:
   manifest: {runtime: 120}
   extract_frames: {runtime: 120, mem_mb: "8000 * min(attempt, 3)"}
@@ -60,7 +60,7 @@ set-resources:
   embed: {runtime: 120, mem_mb: "16000 * min(attempt, 3)", gpu: 1}
   # Training memory does not grow with retries: most of them follow a time limit, and SLURM refuses more than a node has.
   # One process on one GPU: no `launcher` is needed.
-  train_teacher: &training {runtime: 240, mem_mb: 32000, gpu: 1}
+  train_teacher: &training {runtime: 240, mem_mb: 32000, max_gres: "gpu:1"}
   train_baseline: *training
   distill: *training
   pretrain: *training

@@ -9,7 +9,7 @@ import yaml
 from small_project import Outcome, Project, Run
 
 # These resources replace the profile's, which the test node cannot provide.
-SMALLER = {"gres": "gpu:1", "mem_mb": 4000, "runtime": 10}
+SMALLER = {"max_gres": "gpu:1", "threads_per_gpu": 1, "mem_mb": 4000, "runtime": 10}
 
 
 def site_profile(project: Project, retries: int = 3, source: str = "slurm", **training: Any) -> None:
@@ -28,7 +28,7 @@ def site_profile(project: Project, retries: int = 3, source: str = "slurm", **tr
     profile |= {"latency-wait": 5, "slurm-init-seconds-before-status-checks": 3, "slurm-keep-successful-logs": True}
     profile["retries"] = retries
     profile["default-resources"] |= {key: SMALLER[key] for key in ("mem_mb", "runtime")}
-    profile["set-threads"] = dict.fromkeys(profile["set-threads"], 1)
+    profile["set-threads"] = dict.fromkeys([*profile["set-threads"], *profile["set-resources"]], 1)
     for rule, resources in profile["set-resources"].items():
         changed = {key: SMALLER.get(key, value) for key, value in resources.items()}
         profile["set-resources"][rule] = changed | (training if "launcher" in changed else {})

@@ -39,16 +39,16 @@ def test_each_job_gets_its_own_gpus(machine: Project) -> None:
 
     training = "output/experiments/teacher_demo/1-0/weights.safetensors"
     overlay = machine.folder / "small.yaml"
-    small = overlay.read_text()
+    small = overlay.read_text().replace(
+        "    global_batch_size: 4\n", "    global_batch_size: 4\n    micro_batch_size: 2\n"
+    )
     overlay.write_text("hardware: {gpus_per_training: 2, activation_checkpointing: always}\n" + small)
     plan = machine.plan(training, options=("--printshellcmds",)).text
     # The data loader workers are limited to the cores that Snakemake may use.
     assert "env PIPELINE_CORES=2 python -m pipeline_lib.utils.gpu 2 torchrun --standalone -m" in plan
     assert "gpu_permille=1000" in plan and "--activation-checkpointing always" in plan
     # By default a recipe with several micro-batches takes all free GPUs.
-    overlay.write_text(
-        small.replace("    global_batch_size: 4\n", "    global_batch_size: 4\n    micro_batch_size: 2\n")
-    )
+    overlay.write_text(small)
     plan = machine.plan(training, options=("--printshellcmds",)).text
     assert "pipeline_lib.utils.gpu 1-2 torchrun" in plan and "gpu_permille=1000" in plan
     overlay.write_text("hardware: {gpus_per_training: 3}\n" + small)

@@ -9,6 +9,7 @@ import sys
 import tempfile
 import time
 from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 import numpy as np
@@ -352,15 +353,15 @@ def test_doctor_checks_collectives_on_the_nodes_of_the_profile(
     sources: Project, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     project = sources.copy(tmp_path / "project")
-    slurm.site_profile(project, nodes=num_nodes(), **TWO_TASKS)
+    slurm.site_profile(project, max_nodes=2)
     monkeypatch.chdir(project.folder)
     monkeypatch.setenv("PROCESSES_PER_TASK", "1")
     assert "2 node" in Doctor(load_plan(project.folder), 0, Path("profiles/site")).collectives()
 
 
-@pytest.fixture
-def preempting_cluster(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    """Start a second SLURM, which is found through ``SLURM_CONF`` and cancels the jobs that `owner` preempts."""
+@contextmanager
+def second_cluster(monkeypatch: pytest.MonkeyPatch, edit: Callable[[str], str]) -> Iterator[None]:
+    """Start a second SLURM with one node and an edited slurm.conf, which is found through ``SLURM_CONF``."""
     standard = Path("/etc/slurm/slurm.conf")
     if os.getuid() != 0 or not standard.is_file() or "tests/slurm/start.sh" not in standard.read_text():
         pytest.skip("needs root and the configuration of tests/slurm/start.sh")
@@ -370,8 +371,7 @@ def preempting_cluster(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
         shutil.copytree(standard.parent, folder, dirs_exist_ok=True)
         text = re.sub("=(/var/spool/pipeline_slurm|/var/log/slurm|/run)/", f"={folder}/", standard.read_text())
         text = re.sub(r"NodeName=(?!pipeline1 ).*\n", "", text).replace("Port=17001", "Port=17101")
-        text += "SlurmctldPort=17100\nPreemptType=preempt/partition_prio\nPreemptMode=CANCEL\n"
-        Path(folder, "slurm.conf").write_text(text + "PartitionName=owner Nodes=ALL PriorityTier=10\n")
+        Path(folder, "slurm.conf").write_text(edit(text + "SlurmctldPort=17100\n"))
         monkeypatch.setenv("SLURM_CONF", f"{folder}/slurm.conf")
         daemons = [subprocess.Popen(words) for words in (["slurmctld", "-Dc"], ["slurmd", "-DN", "pipeline1"])]
         try:
@@ -385,8 +385,55 @@ def preempting_cluster(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
                 daemon.wait()
 
 
+@pytest.fixture
+def preempting_cluster(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    """Start a SLURM that cancels the jobs that `owner` preempts."""
+    settings = "PreemptType=preempt/partition_prio\nPreemptMode=CANCEL\nPartitionName=owner Nodes=ALL PriorityTier=10\n"
+    with second_cluster(monkeypatch, lambda text: text + settings):
+        yield
+
+
+@pytest.mark.media
+@pytest.mark.timeout(3000)
+def test_distill_reaches_its_report_with_the_shipped_profile(
+    media: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for label in ("one", "two"):
+        (tmp_path / "clips" / label).mkdir(parents=True)
+        for path in sorted((media / "grid_lips/videos" / label).iterdir())[:10]:
+            shutil.copy(path, tmp_path / "clips" / label)
+    command = [sys.executable, "-m", "flowdistill", "distill", "clips", "-o", "run", "--profile", "slurm"]
+    command += ["--device", "cpu", "--set", "trial=true"]
+
+    # The node claims enough cores and memory for the unchanged profile.
+    with second_cluster(monkeypatch, lambda text: re.sub(r"CPUs=\d+ RealMemory=\d+", "CPUs=32 RealMemory=96000", text)):
+        run = Run(command, cwd=tmp_path, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
+        outcome = slurm.finish(run, 2900)
+        jobs = subprocess.check_output(["squeue", "--noheader", "--states=completed", "--format=%k %b"], text=True)
+    assert outcome.status == 0, outcome.text[-6000:]
+    assert list(tmp_path.glob("run/*/report/distill_mine.html"))
+    students = [job for job in jobs.splitlines() if job.startswith("rule_distill_")]
+    assert students and not any("gpu" in job for job in students)
+
+
+def test_a_training_spreads_over_the_nodes_that_the_profile_allows(
+    trained: tuple[Project, str], tmp_path: Path
+) -> None:
+    project = trained[0].copy(tmp_path / "project")
+    (project.folder / WEIGHTS).unlink()
+    slurm.site_profile(project, retries=0, max_nodes=num_nodes())
+    # The job requests the declared GPUs, and then falls back to the CPU.
+    project.edit("config.yaml", "device: cpu", "device: auto")
+    project.edit("profiles/slurm/torchrun.sh", 'exec torchrun "$@"', 'CUDA_VISIBLE_DEVICES=-1 exec torchrun "$@"')
+    (job,) = set(slurm.job_ids(slurm.succeed(project, WEIGHTS).text))
+    assert slurm.nodes_of(job) == num_nodes()
+    assert "gpu:1" in subprocess.check_output(["scontrol", "show", "job", job], text=True)
+    torch.testing.assert_close(load_file(project.folder / WEIGHTS), load_file(trained[0].folder / WEIGHTS))
+
+
 PLUGIN = """
 import time
+from contextlib import contextmanager
 from pathlib import Path
 from flowdistill import register_objective
 

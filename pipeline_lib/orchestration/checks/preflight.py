@@ -35,10 +35,11 @@ from pipeline_lib.orchestration.checks.pretrained import check_starts, fetch_nam
 from pipeline_lib.orchestration.estimate import dataset_size, remaining_cost
 from pipeline_lib.orchestration.reruns import Reruns
 from pipeline_lib.orchestration.runtime.invocations import active_invocations, check_conflicts, workflow_record
-from pipeline_lib.orchestration.runtime.profiles import gpus_by_rule
+from pipeline_lib.orchestration.runtime.profiles import GPU_RESOURCES
+from pipeline_lib.planning.placement import GpuLimit, describe_shortage, max_gpus, min_gpus
 from pipeline_lib.planning.replicate import Replicate
 from pipeline_lib.utils.caches import local_disk_folder, python_environment
-from pipeline_lib.utils.errors import UserError, first_few
+from pipeline_lib.utils.errors import UserError, counted, first_few, listing
 from pipeline_lib.utils.gpu import gpu_status, usable_gpus
 from pipeline_lib.utils.suggestions import suggest, suggested_folder
 from pipeline_lib.video.content import read_shard_list
@@ -197,8 +198,8 @@ class Preflight:
             self._refuse_to_start(str(error))
 
         trainings = [job.replicate for job in jobs if job.protocol is None and job.replicate.recipe.steps != 0]
-        for replicate in trainings:
-            self._check_sync_bn(replicate)
+        if trainings and self.config.hardware.device != "cpu":
+            self._check_placements(trainings)
         if not self.reruns.flags.is_local:
             return
 
@@ -211,21 +212,36 @@ class Preflight:
         if hardware.device != "cpu":
             self._check_gpus(names, jobs)
 
-    def _check_sync_bn(self, replicate: Replicate) -> None:
-        """Check that each GPU gets at least one clip of every synchronized BatchNorm batch."""
-        recipe = replicate.recipe
-        if not recipe.sync_bn or self.config.hardware.device == "cpu":
-            return
+    def _check_placements(self, trainings: Sequence[Replicate]) -> None:
+        """Raise ``UserError`` if a training would have GPUs without clips, or too few GPUs for its batch."""
         flags = self.reruns.flags
-        num_gpus = self.config.hardware.gpus_per_training or 1
-        setting = "hardware.gpus_per_training"
-        if flags.profile and not flags.is_local:
-            num_gpus = gpus_by_rule(flags.profile).get(replicate.trained.stage, 1)
-            setting = f"the rule {replicate.trained.stage} in {flags.profile}"
+        hardware = self.config.hardware
+        local_limit = GpuLimit.of_machine(len(usable_gpus()), hardware) if flags.is_local else None
+        for replicate in trainings:
+            recipe = replicate.recipe
+            rule = replicate.trained.stage
+            limit = local_limit or flags.resources.limit(rule)
+            if not limit.gpus_per_node:
+                continue
 
-        problem = recipe.sync_bn_problem(num_gpus)
-        if problem:
-            raise UserError(f"experiments.{replicate.experiment}: {problem} The number of GPUs comes from {setting}.")
+            num_gpus = limit.place(recipe).gpus
+            key = f"experiments.{replicate.experiment}"
+            if num_gpus > max_gpus(recipe):
+                fixed = listing(f"`{name}`" for name in GPU_RESOURCES if name in flags.resources.of(rule))
+                raise UserError(
+                    f"{key}: its batches can be divided among at most {counted(max_gpus(recipe), 'GPU')}, but the "
+                    f"rule {rule} requests {num_gpus}. In the profile's `set-resources`, remove the rule's "
+                    f"{fixed}, and set "
+                    f'`max_gres: "gpu:{limit.gpus_per_node}"` and `max_nodes: {limit.nodes}`. Each job then requests '
+                    "only what it can use."
+                )
+
+            is_users_choice = hardware.gpus_per_training if flags.is_local else limit.fixes_gpus
+            if num_gpus < min_gpus(recipe) and not is_users_choice:
+                setting = "hardware.gpus_per_training" if flags.is_local else f"`gpu` of the profile's rule {rule}"
+                raise UserError(
+                    f"{key}: {describe_shortage(recipe, num_gpus)} To try it anyway, set {setting} to {num_gpus}."
+                )
 
     def _check_gpus(self, names: Sequence[str], jobs: Sequence[_NetworkJob]) -> None:
         """Raise ``UserError`` if jobs would fail on the GPU, or if paper-scale jobs would leave it unused."""

@@ -11,12 +11,12 @@ import re
 import shlex
 from collections import Counter
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Literal
 
 from pipeline_lib.orchestration.load_config import of_snakemake
-from pipeline_lib.orchestration.runtime.profiles import find_profile_file, open_profile
+from pipeline_lib.orchestration.runtime.profiles import ClusterResources, find_profile_file, open_profile
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.suggestions import remember_config
 
@@ -107,6 +107,7 @@ class Flags:
         is_local: Whether the jobs are known to run on this machine rather than on a cluster.
         profile: The file of the profile that ``--profile`` names, if it can be found.
         cores: The number of ``--cores``, or None for all.
+        resources: The resources that the profiles or the command line give each rule.
     """
 
     words: tuple[str, ...] = ()
@@ -123,6 +124,7 @@ class Flags:
     is_local: bool = False
     profile: Path | None = None
     cores: int | None = None
+    resources: ClusterResources = field(default_factory=ClusterResources, hash=False)
 
     @property
     def is_partial(self) -> bool:
@@ -197,7 +199,30 @@ def read_flags(argv: Sequence[str]) -> Flags:
         is_local=options.executor == "local" and not has_unread_profile,
         profile=profile_file,
         cores=int(options.cores) if str(options.cores).isdigit() else None,
+        resources=_read_resources(separate_words),
     )
+
+
+def _read_resources(words: Sequence[str]) -> ClusterResources:
+    """Read the rules' resources. As in Snakemake, a later profile or the command line replaces a whole option."""
+    parser = argparse.ArgumentParser(add_help=False)
+    parser.add_argument("--profile", action="append")
+    parser.add_argument("--workflow-profile")
+    parser.add_argument("--set-resources", nargs="*", default=argparse.SUPPRESS)
+    parser.add_argument("--default-resources", nargs="*", default=argparse.SUPPRESS)
+    given, _ = parser.parse_known_args(words)
+
+    profiles = given.profile or [os.environ.get("SNAKEMAKE_PROFILE")]
+    if given.workflow_profile:
+        profiles += [f"profiles/{given.workflow_profile}", given.workflow_profile]
+    options = {}
+    for profile in profiles:
+        if profile and find_profile_file(profile):
+            with open_profile(profile) as values:
+                # Parsing it here lets an error name its file.
+                ClusterResources.parse(values)
+                options.update(values)
+    return ClusterResources.parse(options | vars(given))
 
 
 def _value(options: argparse.Namespace, name: str) -> str | bool | None:

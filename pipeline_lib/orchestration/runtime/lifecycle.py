@@ -38,7 +38,6 @@ from pipeline_lib.orchestration.runtime.interrupts import INTERRUPTED, WATCHER, 
 from pipeline_lib.orchestration.runtime.invocations import registered, workflow_record
 from pipeline_lib.orchestration.runtime.monitor import monitored, publish_plan
 from pipeline_lib.orchestration.runtime.process import prepare_process, supervise_jobs
-from pipeline_lib.orchestration.runtime.profiles import gpus_by_rule
 from pipeline_lib.orchestration.runtime.snapshot import code_folder, load_snapshot_plan, take_snapshot
 from pipeline_lib.utils.caches import PACKAGE, SNAPSHOT, linked_package
 from pipeline_lib.utils.errors import UserError, machine_fault
@@ -158,8 +157,7 @@ class Invocation:
         return self._load_plan(requested=None)
 
     def _load_plan(self, requested: Sequence[str] | None) -> Plan:
-        profile = None if self.flags.is_local else self.flags.profile
-        on_gpu_cluster = profile is not None and any(gpus_by_rule(profile).values())
+        on_gpu_cluster = not self.flags.is_local and self.flags.resources.has_gpus
         return load_plan(self.project, changes=self._changes, requested=requested, on_gpu_cluster=on_gpu_cluster)
 
     def request(self, paths: Sequence[Path]) -> list[str]:

@@ -13,6 +13,7 @@ from snakemake.cli import get_argument_parser
 from flowdistill.__main__ import main
 from pipeline_lib.artifacts.checksums import write_checked_json
 from pipeline_lib.config.root import Hardware
+from pipeline_lib.config.training import Recipe
 from pipeline_lib.orchestration.estimate import (
     Limits,
     Speeds,
@@ -194,6 +195,9 @@ def test_a_detector_is_evaluated_on_every_second_of_the_ava_movies(repository: P
     assert looked.basis.startswith("268,203 keyframes") and looked.gpu_hours == pytest.approx(0.42, abs=0.01)
 
 
+D3D = Recipe.model_validate(yaml.safe_load((REPOSITORY / "workflow/recipes/d3d.yaml").read_text(encoding="utf-8")))
+
+
 def test_duration_follows_from_the_limits_of_the_profile(repository: Path, tmp_path: Path) -> None:
     stage = StageCost("frames", "d/f", jobs=256, cpu_hours=4800.0, rule="extract_frames")
     # On one machine, all cores are used regardless of the number of jobs.
@@ -202,7 +206,7 @@ def test_duration_follows_from_the_limits_of_the_profile(repository: Path, tmp_p
     limits = Limits.of_profile(repository / "profiles/slurm")
     # 100 jobs at a time, 8 cores each.
     assert limits.days(stage) == pytest.approx(4800 / 800 / 24)
-    training = StageCost("training", "t", jobs=1, cpu_hours=0.0, gpu_hours=1920.0, rule="train_teacher")
+    training = StageCost("training", "t", jobs=1, cpu_hours=0.0, gpu_hours=1920.0, rule="train_teacher", recipe=D3D)
     assert limits.days(training) == pytest.approx(1920 / 8 / 24)
     motion = StageCost("motion", "m", jobs=256, cpu_hours=0.0, gpu_hours=2400.0, rule="extract_motion")
     assert limits.days(motion) == pytest.approx(2400 / 100 / 24)
@@ -214,7 +218,7 @@ def test_duration_follows_from_the_limits_of_the_profile(repository: Path, tmp_p
 
 def test_local_gpus_are_divided_among_the_jobs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     motion = StageCost("motion", "m", jobs=256, cpu_hours=0.0, gpu_hours=2400.0, rule="extract_motion")
-    training = StageCost("training", "t", jobs=1, cpu_hours=0.0, gpu_hours=1920.0, rule="distill")
+    training = StageCost("training", "t", jobs=1, cpu_hours=0.0, gpu_hours=1920.0, rule="distill", recipe=D3D)
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "")
     assert Limits.of_machine(16, Hardware()).days(motion) == pytest.approx(2400 / 24)
     pretend_gpus(tmp_path, monkeypatch, *(f"{number}, GPU-{number}" for number in range(4)))
@@ -231,7 +235,8 @@ def test_gpus_are_counted_for_any_gres_type_name(tmp_path: Path) -> None:
     asked = {"a": "gpu:8", "b": "gpu:a100:4", "c": "gpu:4090:2", "d": "gpu", "e": "gpu:h100", "f": "license:3"}
     resources = {rule: {"gres": gres, "nodes": 2} for rule, gres in asked.items()}
     (tmp_path / "config.yaml").write_text(yaml.safe_dump({"jobs": 8, "set-resources": resources}))
-    assert Limits.of_profile(tmp_path).gpus == {"a": 16, "b": 8, "c": 4, "d": 2, "e": 2, "f": 0}
+    limits = map(Limits.of_profile(tmp_path).gpus.limit, asked)
+    assert [limit.nodes * limit.gpus_per_node for limit in limits] == [16, 8, 4, 2, 2, 0]
 
 
 @pytest.mark.parametrize("name", ["slurm", "small"])
@@ -244,7 +249,7 @@ def test_a_profile_uses_only_existing_rules_and_snakemake_options(repository: Pa
     # The executor forgets the jobs of an array if more are ready than `jobs` allows.
     assert "slurm-array-jobs" not in profile
     # The memory request must not grow with the attempt, because training is retried after every time limit.
-    assert isinstance(profile["set-resources"]["distill"]["mem_mb"], int)
+    assert "attempt" not in str(profile["set-resources"]["distill"]["mem_mb"])
 
 
 @pytest.mark.slow

@@ -410,17 +410,6 @@ def test_a_report_reads_images_from_the_run_that_has_them(planned: Any) -> None:
     assert {path.parts[-3] for path in made if "baseline_demo" in path.parts} == {"1-42"}
 
 
-@pytest.mark.parametrize(
-    ("experiment", "available", "used"),
-    # The cases have 64 micro-batches, ten (which take as long on eight GPUs as on five), and none.
-    [("d3d_k400", 8, 8), ("d3d_k400", 3, 3), ("d3d_k400", 0, 1), ("d3d_ucf101", 8, 5), ("d3d_demo", 8, 1)],
-)
-def test_training_requests_no_more_gpus_than_it_can_use(
-    planned: Any, experiment: str, available: int, used: int
-) -> None:
-    assert planned({}).replicate(experiment).useful_gpus(available) == used
-
-
 def test_a_trial_shrinks_data_and_steps_but_not_the_model(planned) -> None:
     full, trial = planned(), planned(changes={"trial": True})
     assert not trial.layout.root.is_relative_to(full.layout.root)

@@ -1,6 +1,5 @@
 """Test that predictable errors stop a run before any job starts, and that the suggested remedies work."""
 
-import json
 import re
 import shutil
 import subprocess
@@ -12,11 +11,9 @@ from typing import Any
 from unittest.mock import patch
 
 import pytest
-import timm
 import yaml
 from fake_gpus import pretend_gpus
-from safetensors.torch import save_file
-from tiny_backbones import tiny_backbone
+from tiny_backbones import tiny_backbone, tiny_timm_backbone
 
 from flowdistill.__main__ import main
 from pipeline_lib.artifacts.checksums import write_checked_json
@@ -262,6 +259,31 @@ def test_a_synchronized_batch_needs_a_clip_for_each_gpu_of_the_profile() -> None
     check_with(3)
 
 
+def on_cluster(resource: str) -> Flags:
+    return read_flags(["snakemake", "--executor", "slurm", "--set-resources", f"train_baseline:{resource}"])
+
+
+def test_a_profile_may_not_request_gpus_that_would_get_no_clips() -> None:
+    with pytest.raises(UserError, match='max_gres: "gpu:8"'):
+        check("baseline_demo", on_cluster("gres=gpu:8"))
+    check("baseline_demo", on_cluster("max_gres=gpu:8"))
+
+
+def test_a_synchronized_batch_that_is_too_large_is_refused_and_each_remedy_works(monkeypatch) -> None:
+    def check_with(flags: Flags, micro_batch_size: int | None = None, **hardware: int) -> None:
+        overrides = {"sync_bn": True, "global_batch_size": 2**16, "micro_batch_size": micro_batch_size}
+        check("baseline_demo", flags, experiments={"baseline_demo": {"overrides": overrides}}, hardware=hardware)
+
+    pretend_gpus(Path.cwd(), monkeypatch, "0, GPU-a")
+    for flags in (LOCAL, on_cluster("max_gres=gpu:1")):
+        with pytest.raises(UserError, match="micro_batch_size"):
+            check_with(flags)
+    check_with(LOCAL, micro_batch_size=64)
+    check_with(LOCAL, gpus_per_training=1)
+    check_with(on_cluster("max_gres=gpu:16"))
+    check_with(on_cluster("gpu=1"))
+
+
 def check_detector(
     protocol: dict[str, Any], flags: Flags = LOCAL, train_box: str = "0,0,1,1,sit", **changes: Any
 ) -> None:
@@ -317,11 +339,7 @@ def test_unusable_weights_of_a_person_detector_are_refused() -> None:
 
 @pytest.mark.slow
 def test_a_hub_student_reports_the_clip_shape_it_needs(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    model = timm.create_model("test_resnet")
-    config = {"architecture": "test_resnet", "num_classes": 1000, "pretrained_cfg": model.pretrained_cfg}
-    (tmp_path / "backbone").mkdir()
-    (tmp_path / "backbone/config.json").write_text(json.dumps(config))
-    save_file(model.state_dict(), tmp_path / "backbone/model.safetensors")
+    tiny_timm_backbone("test_resnet", tmp_path / "backbone")
     student = {
         "extends": "d3d_demo",
         "model": {"name": "hub", "options": {"backbone": str(tmp_path / "backbone")}},
