@@ -5,6 +5,8 @@ graph is captured, the CPU's kernels are recorded with their addresses instead, 
 """
 
 import ctypes
+import threading
+from contextlib import nullcontext
 from functools import partial
 
 import torch
@@ -140,6 +142,13 @@ class Graph(torch.cuda.CUDAGraph):
                 kernel()
 
 
+def run_thread(thread, run=threading.Thread.run):
+    """Compute values in the thread of ``DistContext.without_timeout`` too, because a dispatch mode is thread-local."""
+    works_for_rank = torch.distributed.is_initialized() and thread.name.startswith("ThreadPoolExecutor")
+    with CpuKernels() if works_for_rank else nullcontext():
+        run(thread)
+
+
 def install():
     """Compute values for the rest of the process, in this thread and in autograd's."""
     ctypes.c_int.in_dll(driver, "has_values").value = 1
@@ -148,4 +157,5 @@ def install():
         getattr(torch.backends.cuda, f"enable_{backend}_sdp")(False)
     run = InterpretedFunction.run
     InterpretedFunction.run = lambda *args, **kwargs: launch(partial(run, *map(on_host, args), **kwargs))
+    threading.Thread.run = run_thread
     CpuKernels().__enter__()
