@@ -95,13 +95,13 @@ def absolute_paths(file: Path) -> dict[str, str]:
 
 def with_absolute_paths(values: Mapping[str, Any], files: Iterable[Path]) -> dict[str, Any]:
     """Return a copy of values that were read or merged from ``files``, with their ``absolute_paths``."""
-    values = deepcopy(dict(values))
+    resolved = deepcopy(dict(values))
     # The last file takes precedence in a merge.
     for file in reversed(list(files)):
         paths = absolute_paths(file)
-        for container, index in _path_entries(values, file.parent):
+        for container, index in _path_entries(resolved, file.parent):
             container[index] = paths.get(container[index], container[index])
-    return values
+    return resolved
 
 
 def read_config(file: Path) -> dict[str, Any]:
