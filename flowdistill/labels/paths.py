@@ -201,6 +201,19 @@ class VideoIndex(TableIndex):
         """Find a video ``as_written``, or else as ``TableIndex.find`` does."""
         return self.as_written(name) or super().find(name, labels)
 
+    def region_path(self, file: str) -> str:
+        """Name a video in a file of regions: relative to its root, and with more folders if that fits a namesake."""
+        roots = [root for root in self.roots if file.startswith(f"{root}/")]
+        if not roots:
+            return file
+
+        folders = roots[0].split("/")
+        path = file.removeprefix(f"{roots[0]}/")
+        others = set(self.files()) - {file}
+        while folders and any(names_video(path, other) for other in others):
+            path = f"{folders.pop()}/{path}"
+        return path
+
     def relocate_regions(self, regions: Regions) -> dict[str, list[Region]]:
         """Add the regions of the videos that have moved, keyed by the absolute paths of those videos."""
         relocated = {}

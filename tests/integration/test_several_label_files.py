@@ -17,6 +17,7 @@ from study_files import recording_bytes, refit, write_labels, write_recording
 
 from flowdistill import UserError
 from flowdistill.runs.spec import FitSpec
+from flowdistill.study.review.session import Session
 from pipeline_lib.artifacts import atomic
 from pipeline_lib.artifacts.layout import MANIFEST
 from pipeline_lib.artifacts.tables import read_table
@@ -145,3 +146,16 @@ def test_each_file_labels_the_same_content_as_it_does_alone(
     options = {"phases": [Phase.generate], "suppress_health_check": list(HealthCheck), "report_multiple_bugs": False}
     limits = settings(derandomize=num_examples < 100, max_examples=num_examples, stateful_step_count=10, **options)
     run_state_machine_as_test(lambda: Days(kind), settings=limits)
+
+
+def test_a_region_applies_only_to_the_video_on_which_it_was_drawn(tmp_path: Path) -> None:
+    files = [tmp_path / f"day{day}/labels.csv" for day in range(2)]
+    for seed, file in enumerate(files):
+        write_recording(file.with_name("rat.mp4"), seed)
+        write_labels(file, {"rat.mp4": [("walk", 1, 3)]})
+    refit(files[0], tmp_path / "run", more_labels=files[1:])
+
+    session = Session(tmp_path / "run")
+    first, second = session.labels.videos.values()
+    session.set_regions(second, {"nest": [1, 2, 20, 24]}, for_all=False)
+    assert session.regions(second) and not session.regions(first)

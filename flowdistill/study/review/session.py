@@ -406,11 +406,6 @@ class Session:
         regions = self._read_regions()
         return regions_for(self.video_index().relocate_regions(regions) if any(regions) else regions, video.file)
 
-    def _portable_path(self, file: str) -> str:
-        """Return a video's path relative to the video folder, so that it stays valid when the project is moved."""
-        roots = [root for root in self.dataset.videos if file.startswith(f"{root}/")]
-        return file.removeprefix(f"{roots[0]}/") if roots else file
-
     def set_regions(self, video: ReviewVideo, boxes: Mapping[str, Sequence[float]], for_all: bool) -> None:
         """Replace the regions of a video's file. Each region immediately becomes a recording that can be coded.
 
@@ -428,7 +423,7 @@ class Session:
             if not any(names_video(current, video.file) for current in current_paths):
                 regions[path] = saved
         drawn = [make_region(name, box, "Region") for name, box in boxes.items()]
-        regions[ALL_VIDEOS if for_all else self._portable_path(video.file)] = drawn
+        regions[ALL_VIDEOS if for_all else index.region_path(video.file)] = drawn
         self._rewrite(self._regions, partial(write_regions, self._regions, regions))
 
     def results(self) -> StudyResults | pd.DataFrame:
