@@ -18,7 +18,7 @@ if CODE:
 from pipeline_lib.orchestration.runtime.lifecycle import Invocation
 
 # Load and validate config.yaml, with the values of --configfile and --config on top.
-INVOCATION = Invocation(inspect.getfile(lambda: None), config, workflow.configfiles, shell.prefix)
+INVOCATION = Invocation(inspect.getfile(lambda: None), config, shell.prefix)
 PLAN = INVOCATION.plan
 CONFIG = PLAN.configuration
 

@@ -15,8 +15,6 @@ from pipeline_lib.artifacts.tables import read_table
 if TYPE_CHECKING:
     from pipeline_lib.loading.index import ClipIndex
 
-EXCLUDE_FROM_FINGERPRINT = True
-
 PROPERTIES = ("seconds", "fps", "aspect_ratio")
 
 

@@ -355,13 +355,15 @@ def remember_config_options(words: Sequence[str]) -> None:
     parsed, changes, _ = split_config_options(words)
     values, settings = of_snakemake(changes)
     settings = [*map("=".join, values.items()), *settings]
-    if parsed.directory is None:
-        remember_config(parsed.configfile, settings)
-        return
+    remember_config(config_files(words), settings, parsed.directory and Path.cwd())
 
+
+def config_files(words: Sequence[str]) -> list[Path]:
+    """Return the files of ``--configfile``, as paths that are valid in the workflow's working folder."""
+    parsed, _, _ = split_config_options(words)
     # Snakemake has read the files before it changed the folder, and only the shell knows the previous one.
-    users_folder = Path(os.environ.get("PWD", ""))
-    remember_config([users_folder / path for path in parsed.configfile], settings, Path.cwd())
+    users_folder = Path(os.environ.get("PWD", "") if parsed.directory else "")
+    return [users_folder / path for path in parsed.configfile]
 
 
 def command_with(command: Sequence[str], *options: str) -> str:

@@ -18,6 +18,7 @@ from pipeline_lib.artifacts.evaluations import remember_protocols
 from pipeline_lib.artifacts.job_status import mark_stopped
 from pipeline_lib.artifacts.progress import log_to_stderr
 from pipeline_lib.config.distillations import PREFIX
+from pipeline_lib.config.merge import read_yaml
 from pipeline_lib.config.relative_paths import RELATIVE_PATHS, with_absolute_paths
 from pipeline_lib.orchestration.checks.preflight import Preflight
 from pipeline_lib.orchestration.code_edits import CodeEdits, find_code_edits
@@ -31,6 +32,7 @@ from pipeline_lib.orchestration.runtime.flags import (
     PREVIEW_FILE,
     USER_COMMAND,
     command_with,
+    config_files,
     read_flags,
     remember_config_options,
 )
@@ -81,7 +83,6 @@ class Invocation:
     Args:
         snakefile: The path of bootstrap.smk, which is next to the Snakefile.
         changes: Snakemake's ``config``, which holds the values of ``--configfile`` and ``--config``.
-        configfiles: The files that Snakemake has merged into ``changes``.
         set_shell_prefix: Snakemake's ``shell.prefix``.
 
     Attributes:
@@ -93,13 +94,7 @@ class Invocation:
     """
 
     @exit_on_user_error()
-    def __init__(
-        self,
-        snakefile: str,
-        changes: Mapping[str, Any],
-        configfiles: Sequence[str | Path],
-        set_shell_prefix: Callable[[str], None],
-    ) -> None:
+    def __init__(self, snakefile: str, changes: Mapping[str, Any], set_shell_prefix: Callable[[str], None]) -> None:
         require_posix("The training workflow")
         log_to_stderr()
         self.flags = read_flags(sys.argv)
@@ -122,8 +117,7 @@ class Invocation:
             self.project = Path(snakefile).absolute().parent
             _check_folder_name("project", self.project)
             remember_config_options(self.flags.words)
-            if changes.get(RELATIVE_PATHS) is not None:
-                self._changes = with_absolute_paths(changes, map(Path, configfiles))
+            self._changes = _with_paths_of_files(changes, config_files(self.flags.words))
             self.plan = self._load_plan(self._requested_names())
             _check_folder_name("output", self.plan.layout.root)
         self.reruns = Reruns(self.plan, self.flags)
@@ -432,6 +426,15 @@ class Invocation:
         self._registration.close()
         for token in self.reruns.scheduled.values():
             token.unlink(missing_ok=True)
+
+
+def _with_paths_of_files(changes: Mapping[str, Any], files: Sequence[Path]) -> Mapping[str, Any]:
+    """Resolve the paths that start at their configuration file, which Snakemake has merged with all others."""
+    if RELATIVE_PATHS not in changes:
+        return changes
+    if not any(RELATIVE_PATHS in read_yaml(file) for file in files):
+        raise UserError(f"`{RELATIVE_PATHS}` works only in a file that the command line names with --configfile.")
+    return with_absolute_paths(changes, files)
 
 
 def _check_folder_name(role: str, folder: Path) -> None:
