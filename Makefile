@@ -123,7 +123,7 @@ check: lint ## lint, and the documents' code blocks
 # On tiny tensors, more threads only add overhead. `make test-all` runs the same tests with the default number.
 .PHONY: pytest
 pytest: install ## the fast tests, in PROCESSES processes (2)
-	@OMP_NUM_THREADS=1 $(PYTEST) -p first_collection -m "not slow and not soak"
+	@OMP_NUM_THREADS=1 $(PYTEST) -m "not slow and not soak"
 
 # Lint runs beside the tests, because mypy alone would leave a core idle. Libraries and killed processes leave temporary
 # files behind, so the run gets a temporary folder of its own.
