@@ -91,6 +91,7 @@ def distill(
     """
     from flowdistill.runs.distill_folder import DATASET, FILE_NAME, DistillFolder
     from flowdistill.workflow.distill_config import updated_config
+    from flowdistill.workflow.distill_tables import check_tables
     from flowdistill.workflow.terminal import check_snakemake_options
     from pipeline_lib.config.data import check_data
     from pipeline_lib.datasets.schema import TEST
@@ -138,6 +139,7 @@ def distill(
     if init_from is not None:
         _check_checkpoint(plan)
     check_data(str(folder.path), [DATASET], plan.configuration.datasets)
+    check_tables(folder, plan)
     listing = read_configured_listing(DATASET, plan.configuration.datasets[DATASET])
     has_test_subset = any(TEST in video.subsets for video in listing.videos)
     if has_test_subset and ("distillations", DATASET, "subset") not in plan.sources.origins:

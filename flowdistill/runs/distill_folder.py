@@ -107,6 +107,9 @@ class DistillFolder:
     def annotation_files(self) -> list[Path]:
         """List the files that hold the labels, so that no command overwrites them."""
         files = self.values["datasets"][DATASET].get("annotations")
+        # Inference needs no labels, so it goes on even if it is unclear where they are after a move.
+        with suppress(UserError):
+            files = read_config(self.config_file)["datasets"][DATASET].get("annotations")
         return [self.path / str(file) for file in files.values()] if isinstance(files, dict) else []
 
     def experiment(self) -> str:

@@ -1,5 +1,7 @@
 """Write the split and the held-out predictions of the deployed student into its folder of ``flowdistill distill``."""
 
+from pathlib import Path
+
 import numpy as np
 import pandas as pd
 from scipy.special import expit, softmax
@@ -11,10 +13,20 @@ from pipeline_lib.datasets.label_tables import NO_CLASS
 from pipeline_lib.datasets.schema import ACCEPTED
 from pipeline_lib.orchestration.plan import Plan
 from pipeline_lib.tasks.classification.scores import ScoreFile
+from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.platforms import relative_path
 from pipeline_lib.utils.storage import is_remote
 
 SPLIT_TABLE = "split.csv"
+
+
+def check_tables(folder: DistillFolder, plan: Plan) -> None:
+    """Raise ``UserError`` if ``write_tables`` would overwrite the labels, or another file of the user."""
+    labels = [Path(file).resolve() for file in plan.annotation_files(DATASET)]
+    is_new = not folder.config_file.exists() and not folder.layout.root.exists()
+    for path in (folder.path / HELD_OUT, folder.path / SPLIT_TABLE):
+        if path.resolve() in labels or (is_new and path.exists()):
+            raise UserError(f"`distill` would overwrite {path}. Rename that file, or choose another --output.")
 
 
 def write_tables(folder: DistillFolder, plan: Plan) -> None:
@@ -32,7 +44,7 @@ def write_tables(folder: DistillFolder, plan: Plan) -> None:
     held_out = _predictions(scores, is_multi_label).join(clips)
     write_predictions(folder.path / HELD_OUT, held_out, scores.classes)
 
-    # `fit` has to be tested on exactly the student's clips, and must not train on any that the student has not seen.
+    # `fit` is tested on exactly the student's clips, so it may train only on the other subsets.
     subsets = clips[f"subset_{student.split}"]
     is_seen = subsets.isin({"train", "validation"} - {plan.configuration.distillations[DATASET].subset})
     split = pd.concat([clips[is_seen].assign(subset=subsets), held_out.assign(subset="test")])

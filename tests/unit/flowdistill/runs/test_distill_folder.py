@@ -152,3 +152,12 @@ def test_a_copy_without_its_table_does_not_read_the_original(folder: DistillFold
     Path("copy/labels.csv").unlink()
     with pytest.raises(UserError, match=r"copy/labels\.csv"):
         run(["distill", "copy/d3d", "--dry-run"])
+
+
+@pytest.mark.parametrize("arguments", ["d3d/split.csv -o d3d --videos clips", "clips -o notes"])
+def test_no_table_of_the_user_is_overwritten(folder: DistillFolder, arguments: str) -> None:
+    Path("notes").mkdir()
+    for name in ("d3d", "notes"):
+        Path(name, "split.csv").write_text("path,label\nrun/runa.mp4,run\n")
+    with pytest.raises(UserError, match=r"overwrite.*split\.csv"):
+        run(["distill", *arguments.split(), "--dry-run"])
