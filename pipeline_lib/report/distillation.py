@@ -245,6 +245,6 @@ class DistillationSummary:
     def text(self) -> str:
         """Format the table, the conclusion and the caveats within ``SCREEN_WIDTH`` columns."""
         lines = [self.report.spec.title, text_table(self.header, self.cells, left=(0, 1, 2))]
-        lines += [textwrap.fill(self.legend, SCREEN_WIDTH), "", textwrap.fill(self.conclusion, SCREEN_WIDTH)]
+        lines += [textwrap.fill(self.legend, SCREEN_WIDTH), textwrap.fill(self.conclusion, SCREEN_WIDTH)]
         lines += [textwrap.fill(f"- {caveat}", SCREEN_WIDTH, subsequent_indent="  ") for caveat in self.caveats]
         return "\n".join(lines)
