@@ -8,6 +8,7 @@ import numpy as np
 
 from flowdistill.frames.joined_files import ObservationReader
 from flowdistill.frames.sliding_windows import Timing
+from flowdistill.inference.limits import SEPARATOR
 from flowdistill.inference.prediction import Prediction
 from flowdistill.inference.video import boxes_of
 from flowdistill.temporal.events import Span
@@ -89,11 +90,16 @@ def window_timeline(observation: Observation, timing: Timing, predictions: Seque
         probabilities.append(np.mean([prediction.probabilities for prediction in covering], axis=0))
         unfamiliar.append(np.mean([bool(prediction.unfamiliar) for prediction in covering]) > 0.5)
 
+    # A table of events would otherwise look as if a truncated recording had simply ended.
+    warnings = [first.warning]
+    if timing.missing and timing.missing[-1][1] >= timing.start + end - window / 2:
+        warnings.append(f"ends early: it has no new image after {timing.missing[-1][0]:.1f} s, and may be truncated")
+
     rows = np.array(probabilities, np.float32), np.array(unfamiliar)
     return replace(
         frame_timeline(observation, timing, first.classes, np.array(times), rows),
         multi_label=multi_label,
         threshold=first.thresholds or Timeline.threshold,
-        warning=first.warning,
+        warning=SEPARATOR.join(filter(None, warnings)),
         has_familiarity=first.unfamiliar is not None,
     )

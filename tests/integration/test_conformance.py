@@ -228,6 +228,15 @@ def test_a_timeline_and_a_stream_classify_each_action_of_a_recording(model: Mode
         assert set(events["label"][is_active]) - {"background"} == {label for label, _ in window.labels}
 
 
+@once_per_kind
+def test_the_timeline_of_a_truncated_recording_is_flagged(model: Model) -> None:
+    whole = write_video(Path("whole.mp4"), np.tile(recording(0), (2, 1, 1, 1)))
+    ffmpeg("-i", whole, "-g", 1, "-movflags", "faststart", "half.mp4")
+    content = Path("half.mp4").read_bytes()
+    Path("half.mp4").write_bytes(content[: len(content) // 2])
+    assert all(model.table("half.mp4", "--every", SECONDS)["warning"])
+
+
 def test_regions_are_scored_separately_and_missing_time_is_not(model: Model) -> None:
     write_video(Path("both.mp4"), np.concatenate([recording(1), recording(0)], axis=2))
     ffmpeg("-i", "both.mp4", "-vf", "select='not(between(n,24,35))'", "-fps_mode", "passthrough", "-qp", 0, "gap.mp4")
