@@ -19,8 +19,9 @@ from pipeline_lib.config.data import MissingDataError
 from pipeline_lib.config.distillations import DEFAULT_MODEL, ENSEMBLES, PREFIX, DistillConfig
 from pipeline_lib.config.errors import parsed
 from pipeline_lib.config.merge import read_yaml
-from pipeline_lib.config.relative_paths import read_config
+from pipeline_lib.config.relative_paths import absolute_paths, read_config
 from pipeline_lib.utils.errors import UserError
+from pipeline_lib.utils.paths import absolute_path
 from pipeline_lib.utils.platforms import shell_command
 from pipeline_lib.utils.suggestions import remember_config, remember_folder
 
@@ -205,6 +206,13 @@ class DistillFolder:
         except UserError as error:
             logger.warning(f"It could not be checked whether {name} is up to date: {error}")
             return
+
+        stored_paths = absolute_paths(self.config_file)
+        if any(path != absolute_path(stored, self.path.resolve()) for stored, path in stored_paths.items()):
+            logger.warning(
+                f"{self.path} has been moved away from its videos. To update the paths in its held_out.csv and "
+                f"split.csv, run `{self.update_command}`."
+            )
 
         # Frames or flow that `gc` has deleted come first, but are not the cause.
         cause = next((job for job in pending if reruns.decide(job).action != "lazy"), None)

@@ -283,12 +283,15 @@ class Reruns:
             new_description = state.description | {"parameters": job.parameters, "code": code}
             return Decision("run", state, reason=describe_changes(state.description, new_description))
         description = describe(job, code, state, lambda name: self.decide(name).parts)
-        may_have_moved = self.ignores_moves and job.stage == "manifest" and state.description
-        if may_have_moved and _without_locations(description) == _without_locations(state.description):
+        is_manifest = job.stage == "manifest" and bool(state.description)
+        has_same_data = is_manifest and _without_locations(description) == _without_locations(state.description)
+        if has_same_data and self.ignores_moves:
             description = state.description
         result = state.results.get(digest(description))
         if result is None:
             reason = describe_changes(state.description, description) if state.token else ""
+            if reason and has_same_data:
+                reason = "the data has only moved, so the models are kept"
             return Decision("run", state, description, reason=reason)
 
         decision = Decision("done", state, description, result)
