@@ -7,6 +7,7 @@ from dataclasses import replace
 import numpy as np
 
 from flowdistill.frames.joined_files import ObservationReader
+from flowdistill.frames.reader import MIN_GAP_SECONDS
 from flowdistill.frames.sliding_windows import Timing
 from flowdistill.inference.limits import SEPARATOR
 from flowdistill.inference.prediction import Prediction
@@ -54,6 +55,16 @@ def frame_timeline(
     return replace(timeline, unfamiliar=timeline.unfamiliar & ~timeline.is_missing)
 
 
+def _early_end(timing: Timing, end: float) -> str:
+    """Describe a video whose frames, which reach to ``end`` seconds, stop before its header says. Else return ""."""
+    for start, stop in reversed(timing.missing):
+        if stop - timing.start > end - MIN_GAP_SECONDS:
+            end = min(end, start - timing.start)
+    if timing.duration - end < 2 * MIN_GAP_SECONDS:
+        return ""
+    return f"ends early: it has no new image after {end:.1f} of its {timing.duration:.1f} s"
+
+
 def window_timeline(observation: Observation, timing: Timing, predictions: Sequence[Prediction]) -> Timeline:
     """Average a clip classifier's probabilities over all windows that contain each moment.
 
@@ -70,6 +81,7 @@ def window_timeline(observation: Observation, timing: Timing, predictions: Seque
 
     window, end = predictions[0].second, predictions[-1].second
     assert window is not None and end is not None
+    warnings = [scored[0].warning, _early_end(timing, end)]
     # The header is more exact than resampled frames, unless it is missing or wrong.
     if abs(timing.duration - end) > window / 2:
         timing = timing._replace(duration=end)
@@ -89,11 +101,6 @@ def window_timeline(observation: Observation, timing: Timing, predictions: Seque
         times.append(second)
         probabilities.append(np.mean([prediction.probabilities for prediction in covering], axis=0))
         unfamiliar.append(np.mean([bool(prediction.unfamiliar) for prediction in covering]) > 0.5)
-
-    # A table of events would otherwise look as if a truncated recording had simply ended.
-    warnings = [first.warning]
-    if timing.missing and timing.missing[-1][1] >= timing.start + end - window / 2:
-        warnings.append(f"ends early: it has no new image after {timing.missing[-1][0]:.1f} s, and may be truncated")
 
     rows = np.array(probabilities, np.float32), np.array(unfamiliar)
     return replace(

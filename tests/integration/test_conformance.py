@@ -231,10 +231,10 @@ def test_a_timeline_and_a_stream_classify_each_action_of_a_recording(model: Mode
 @once_per_kind
 def test_the_timeline_of_a_truncated_recording_is_flagged(model: Model) -> None:
     whole = write_video(Path("whole.mp4"), np.tile(recording(0), (2, 1, 1, 1)))
-    ffmpeg("-i", whole, "-g", 1, "-movflags", "faststart", "half.mp4")
-    content = Path("half.mp4").read_bytes()
-    Path("half.mp4").write_bytes(content[: len(content) // 2])
-    assert all(model.table("half.mp4", "--every", SECONDS)["warning"])
+    for path in (Path("half.mp4"), Path("half.mkv")):
+        ffmpeg("-i", whole, "-g", 1, "-movflags", "faststart", path)
+        path.write_bytes(path.read_bytes()[: path.stat().st_size // 2])
+        assert all(model.table(path, "--every", SECONDS)["warning"])
 
 
 def test_regions_are_scored_separately_and_missing_time_is_not(model: Model) -> None:
