@@ -59,9 +59,9 @@ def test_a_killed_run_loses_no_video_and_a_replaced_video_is_predicted_again(
         expected[name] = expected["videos/20.mkv"]
     read, videos = Predictor._read, []
 
-    def recording_read(self, adapters, video, fps):
+    def recording_read(self, adapters, video, *options):
         videos.append(video)
-        return read(self, adapters, video, fps)
+        return read(self, adapters, video, *options)
 
     monkeypatch.setattr(Predictor, "_read", recording_read)
     assert main([*PREDICT, "-o", "out.csv"]) == 1

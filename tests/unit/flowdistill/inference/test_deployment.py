@@ -297,6 +297,6 @@ def test_the_script_gives_a_network_the_clips_of_its_evaluation(
     frame_format = FrameFormat(short_side=64, normalize_contrast=normalize_contrast, **rate)
     sampling = sampling | {"interpolate": frame_format.decimate}
     model = color_meter(sampling, frame_format=frame_format, protocol=PROTOCOLS[protocol])
-    video = standalone.Video(path, frame_format)
+    (video,), _ = standalone.read_video(path, [frame_format])
     requests = video_requests(model.config.protocol, model.config.sampling, video.info)
     assert_close(np.concatenate([video.clip(request) for request in requests]), model.preprocess(path))
