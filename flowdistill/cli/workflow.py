@@ -167,7 +167,9 @@ def _publish_results(folder: "DistillFolder", plan: "Plan") -> str:
     write_tables(folder, plan)
     commands = []
     if not plan.configuration.datasets[DATASET].format_entry.folders_of_frames:
-        commands.append(suggest("fit", folder.path / SPLIT_TABLE, "-o", folder.path / "fit", with_config=False))
+        # Without --kind, `fit` would take a table of segments for the events of recordings.
+        table = folder.path / SPLIT_TABLE
+        commands.append(suggest("fit", table, "--kind", "clips", "-o", folder.path / "fit", with_config=False))
     return final_summary(report, plan.layout, folder.path / HELD_OUT, commands)
 
 

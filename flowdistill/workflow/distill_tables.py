@@ -1,5 +1,6 @@
 """Write the split and the held-out predictions of the deployed student into its folder of ``flowdistill distill``."""
 
+import logging
 from pathlib import Path
 
 import numpy as np
@@ -9,13 +10,15 @@ from scipy.special import expit, softmax
 from flowdistill.runs.distill_folder import DATASET, DistillFolder
 from flowdistill.runs.held_out import HELD_OUT, write_clips, write_predictions
 from pipeline_lib.artifacts.tables import read_table
-from pipeline_lib.datasets.label_tables import NO_CLASS
+from pipeline_lib.datasets.label_tables import NO_CLASS, split_labels
 from pipeline_lib.datasets.schema import ACCEPTED
 from pipeline_lib.orchestration.plan import Plan
 from pipeline_lib.tasks.classification.scores import ScoreFile
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.platforms import relative_path
 from pipeline_lib.utils.storage import is_remote
+
+logger = logging.getLogger(__name__)
 
 SPLIT_TABLE = "split.csv"
 
@@ -50,6 +53,13 @@ def write_tables(folder: DistillFolder, plan: Plan) -> None:
     split = pd.concat([clips[is_seen].assign(subset=subsets), held_out.assign(subset="test")])
     split = split.assign(path=split["video"], label=split["label"].replace("", NO_CLASS))
     write_clips(folder.path / SPLIT_TABLE, split[["path", "start", "end", "label", "group", "subset"]])
+
+    ambiguous = [name for name in scores.classes if split_labels(name) != [name]]
+    if ambiguous:
+        logger.warning(
+            f"warning: In a table, the class `{ambiguous[0]}` would be read as a list of labels. "
+            f"Rename such classes in {folder.path / SPLIT_TABLE} before you pass it to `fit`."
+        )
 
 
 def _predictions(scores: ScoreFile, is_multi_label: bool) -> pd.DataFrame:

@@ -146,6 +146,28 @@ def test_a_table_gives_a_student_that_is_deployed_moved_and_updated(folder: Path
     assert "-o run" in distill(elsewhere, "run", status=2)
 
 
+def test_the_suggested_fit_is_tested_on_the_same_segments_and_labels(folder: Path) -> None:
+    table = pd.read_csv(folder / "clips.csv")[["path", "label", "subset"]]
+    early = table.assign(start=0.0, end=0.2)
+    late = table.assign(start=0.2, end=0.4, label=table["label"] + "|late")
+    segments = pd.concat([early, late])
+    segments.to_csv(folder / "clips.csv", index=False)
+
+    multi_label = "--set=distillations.mine.objective.multi_label=true"
+    text = distill(folder, "clips.csv", "-o", "run", "--epochs", "1", "--device", "cpu", multi_label)
+    (fit,) = [shlex.split(line)[1:] for line in text.splitlines() if line.startswith("  flowdistill fit")]
+    flowdistill(folder, *fit, "--backbone", "none")
+
+    def clips(table: pd.DataFrame, start: Path) -> set[tuple]:
+        videos = [os.path.normpath(start / video) for video in table["video"]]
+        labels = [frozenset(label.split("|")) for label in table["label"]]
+        return set(zip(videos, table["start"], table["end"], labels, strict=True))
+
+    expected = clips(segments.query("subset == 'test'").rename(columns={"path": "video"}), folder)
+    for run in (folder / "run", folder / "run/fit"):
+        assert clips(pd.read_csv(run / "held_out.csv"), run) == expected
+
+
 def test_only_options_that_pass_validation_are_saved(folder: Path) -> None:
     torch.save(torchvision.models.video.r2plus1d_18().state_dict(), folder / "kinetics.pth")
     words = ["clips", "-o", "run", "--preset", "small"]
