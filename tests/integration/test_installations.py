@@ -4,7 +4,6 @@ These tests download packages. ``PIPELINE_TEST_CACHE`` names a folder in which t
 """
 
 import os
-import re
 import shutil
 import site
 import subprocess
@@ -56,13 +55,13 @@ def test_every_supported_snakemake_version_reruns_the_same_jobs(
     project: Project, repository: Path, cache: Path, release: str
 ) -> None:
     dependencies = tomllib.loads((repository / "pyproject.toml").read_text())["project"]["dependencies"]
-    (oldest,) = [match[1] for name in dependencies if (match := re.fullmatch(r"snakemake>=(.*)", name))]
+    (supported,) = [name for name in dependencies if name.startswith("snakemake>=")]
     # Only Snakemake and its plug-ins are reinstalled. All other packages come from this environment.
     python = cache / f"snakemake-{release}" / "bin" / "python"
     subprocess.run([sys.executable, "-m", "venv", "--without-pip", python.parents[1]], check=True)
     (packages,) = python.parents[1].glob("lib/*/site-packages")
     (packages / "parent.pth").write_text("\n".join(site.getsitepackages()))
-    requirement = f"snakemake=={oldest}" if release == "oldest" else "snakemake"
+    requirement = supported.replace(">=", "==") if release == "oldest" else supported
     subprocess.run([python, "-m", "pip", "install", "--quiet", "--upgrade", requirement], check=True)
     shutil.rmtree(project.folder / ".snakemake")
 
