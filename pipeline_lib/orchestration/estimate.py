@@ -33,7 +33,7 @@ from pipeline_lib.planning.placement import GpuLimit, Placement
 from pipeline_lib.planning.replicate import Replicate
 from pipeline_lib.synthetic.videos import KEYFRAME_GAP
 from pipeline_lib.utils.cpu import cores as cores_here
-from pipeline_lib.utils.errors import UserError
+from pipeline_lib.utils.errors import UserError, counted
 from pipeline_lib.utils.gpu import CORES_PER_GPU, GpuStatus, gpu_status, usable_gpus
 from pipeline_lib.utils.suggestions import suggest
 
@@ -444,7 +444,9 @@ class Limits:
         num_gpus = 0 if hardware.device == "cpu" else len(usable_gpus())
         training_rules = ("train_teacher", "train_baseline", "distill", "pretrain", "finetune")
         threads = dict.fromkeys(training_rules, hardware.num_threads)
-        description = f"one machine of {num_cores} cores" + (f" and {num_gpus} GPUs" if num_gpus > 1 else "")
+        description = f"one machine with {counted(num_cores, 'core')}" + (
+            f" and {num_gpus} GPUs" if num_gpus > 1 else ""
+        )
         gpus = GpuLimit.of_machine(num_gpus, hardware)
         return cls(None, num_cores, threads, gpus, num_gpus, description)
 

@@ -291,7 +291,7 @@ class Reruns:
         if result is None:
             reason = describe_changes(state.description, description) if state.token else ""
             if reason and has_same_data:
-                reason = "the data has only moved, so the models are kept"
+                reason = "the data has only moved, which by itself retrains nothing"
             return Decision("run", state, description, reason=reason)
 
         decision = Decision("done", state, description, result)
