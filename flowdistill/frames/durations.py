@@ -54,6 +54,11 @@ def probe_duration(file: str) -> Probe:
     return probe_durations([file])[file]
 
 
+def is_damaged(file: str) -> bool:
+    """Decode a whole video, and return whether the manifest would find it truncated or damaged."""
+    return bool(_probe([file], decode=True)[file].problem)
+
+
 def measure(observation: Observation, probes: Sequence[Probe] | None = None) -> tuple[Observation, float]:
     """Lay the files of an observation end to end, and check that its trial and region fit into them.
 

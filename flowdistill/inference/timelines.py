@@ -6,6 +6,7 @@ from dataclasses import replace
 
 import numpy as np
 
+from flowdistill.frames.durations import is_damaged
 from flowdistill.frames.joined_files import ObservationReader
 from flowdistill.frames.reader import MIN_GAP_SECONDS
 from flowdistill.frames.sliding_windows import Timing
@@ -55,12 +56,15 @@ def frame_timeline(
     return replace(timeline, unfamiliar=timeline.unfamiliar & ~timeline.is_missing)
 
 
-def _early_end(timing: Timing, end: float) -> str:
-    """Describe a video whose frames, which reach to ``end`` seconds, stop before its header says. Else return ""."""
+def _early_end(files: Sequence[str], timing: Timing, end: float) -> str:
+    """Describe a damaged video whose frames stop at ``end`` seconds, before its header says. Else return ""."""
     for start, stop in reversed(timing.missing):
         if stop - timing.start > end - MIN_GAP_SECONDS:
             end = min(end, start - timing.start)
     if timing.duration - end < 2 * MIN_GAP_SECONDS:
+        return ""
+    # The header's duration includes the sound, which can outlast the frames of an intact file.
+    if not any(map(is_damaged, files)):
         return ""
     return f"ends early: it has no new image after {end:.1f} of its {timing.duration:.1f} s"
 
@@ -81,7 +85,7 @@ def window_timeline(observation: Observation, timing: Timing, predictions: Seque
 
     window, end = predictions[0].second, predictions[-1].second
     assert window is not None and end is not None
-    warnings = [scored[0].warning, _early_end(timing, end)]
+    warnings = [scored[0].warning, _early_end(observation.files, timing, end)]
     # The header is more exact than resampled frames, unless it is missing or wrong.
     if abs(timing.duration - end) > window / 2:
         timing = timing._replace(duration=end)

@@ -237,6 +237,20 @@ def test_the_timeline_of_a_truncated_recording_is_flagged(model: Model) -> None:
         assert all(model.table(path, "--every", SECONDS)["warning"])
 
 
+@once_per_kind
+@pytest.mark.parametrize("project", ["single_label"], indirect=True)
+def test_sound_that_outlasts_the_frames_is_not_taken_for_damage(model: Model) -> None:
+    silent = write_video(Path("silent.mp4"), np.tile(recording(0), (2, 1, 1, 1)))
+    sound = f"sine=duration={model.predictor.timeline(silent, every=SECONDS).seconds + 5}"
+    for path in (Path("sound.mp4"), Path("sound.mkv"), Path("sound.flv")):
+        codecs = ["-c:v", "libx264", "-qp", 0, "-g", 1, "-c:a", "aac", "-b:a", "8k"]
+        ffmpeg("-i", silent, "-f", "lavfi", "-i", sound, *codecs, "-movflags", "faststart", path)
+        assert not model.predictor.timeline(path, every=SECONDS).warning
+
+        path.write_bytes(path.read_bytes()[: path.stat().st_size // 2])
+        assert model.predictor.timeline(path, every=SECONDS).warning
+
+
 def test_regions_are_scored_separately_and_missing_time_is_not(model: Model) -> None:
     write_video(Path("both.mp4"), np.concatenate([recording(1), recording(0)], axis=2))
     ffmpeg("-i", "both.mp4", "-vf", "select='not(between(n,24,35))'", "-fps_mode", "passthrough", "-qp", 0, "gap.mp4")
