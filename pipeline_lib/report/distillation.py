@@ -161,7 +161,8 @@ class DistillationSummary:
         if gain == 0:
             return f"{subject} does not differ significantly from the baseline."
         if control is None:
-            option = "--controls" if suggested_folder() else "the setting `controls: true`"
+            setting = f"`distillations: {{{self.student.dataset}: {{controls: true}}}}` to your configuration"
+            option = "--controls" if suggested_folder() else setting
             return (
                 f"{subject} beats the baseline, but it is also larger and trains longer, so add {option} to test "
                 "whether distillation is the reason."

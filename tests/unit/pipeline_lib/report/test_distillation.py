@@ -12,6 +12,7 @@ from pipeline_lib.artifacts.checksums import write_checked_json
 from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.config.job_specs import ReportSpec
 from pipeline_lib.metrics.intervals import wilson_interval
+from pipeline_lib.orchestration.plan import load_plan
 from pipeline_lib.report.collect import DatasetSummary, Report
 from pipeline_lib.report.distillation import DistillationSummary
 from pipeline_lib.report.plots.tradeoffs import inference_time
@@ -88,6 +89,14 @@ def test_distillation_is_credited_only_with_a_gain_over_the_baseline_and_the_con
     summarize, accuracies, is_credited
 ):
     assert ("so distillation helped" in summarize(**accuracies).conclusion) == is_credited
+
+
+def test_the_suggested_setting_adds_the_control(summarize, tmp_path, repository):
+    summary = summarize()
+    config = tmp_path / "my.yaml"
+    config.write_text(summary.conclusion.split("`")[1].replace(summary.student.dataset, "shapes"))
+    plan = load_plan(repository, [config], {"output": str(tmp_path / "output")}, requested=["demo"])
+    assert "control" in plan.report("demo").models
 
 
 def test_an_ensemble_pays_for_all_its_networks_and_decodes_the_video_once(summarize):
