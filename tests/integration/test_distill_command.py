@@ -126,6 +126,9 @@ def test_a_table_gives_a_student_that_is_deployed_moved_and_updated(folder: Path
     config = elsewhere / "run/distill.yaml"
     saved = config.read_text()
     distill(elsewhere, "run", "--seeds", "1", "--dry-run")
+    preview = distill(elsewhere, "run", "--epochs", "50", "--lr", "0.003", "--batch-size", "4", "--dry-run")
+    rows = [line for line in preview.splitlines() if "recipe.epochs" in line]
+    assert rows and max(map(len, rows)) <= 120
     assert config.read_text() == saved
 
     # Only the new manifest shows that one class is left. Changing the option back trains nothing.

@@ -53,7 +53,10 @@ def preview(reruns: Reruns) -> str:
     for rule, results in names.items():
         subjects = dict.fromkeys(name.split("/")[1] for name in results)
         causes = [reason for reason in reasons[rule] if reason != _NEW_INPUTS] or [_NEW_INPUTS]
-        rows.append([rule, str(len(results)), first_few(subjects, 1, " "), first_few(causes, 1, " ")])
+        # A reason can list several changes, which would not fit on the line.
+        first_change, *other_changes = "; ".join(causes).split("; ")
+        why = f"{first_change}, and more" if other_changes else first_change
+        rows.append([rule, str(len(results)), first_few(subjects, 1, " "), why])
     table = text_table(("rule", "jobs", "for", "why"), rows, left=(0, 2, 3)) if rows else "Everything is up to date."
     return "\n\n".join(filter(None, [describe_inputs(reruns), table]))
 
