@@ -73,7 +73,7 @@ def check_flips(videos: Sequence[tuple[Sequence[str], str]]) -> tuple[bool, Find
     flips_off = "With `horizontal_flip: auto`, training clips are not flipped."
     allow = "Set `horizontal_flip: allowed` if a mirrored video keeps its label."
     if rare_classes or not rows:
-        message = f"Checking flips needs {_MIN_VIDEOS} whole, decoded videos per class."
+        message = f"Flips were not checked, which needs `probe: decode` and {_MIN_VIDEOS} whole videos per class."
         return False, Finding(
             "flips", "info", message, count(rare_classes), flips_off, allow, first_few(sorted(rare_classes))
         )

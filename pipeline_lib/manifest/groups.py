@@ -338,7 +338,7 @@ def _scene_findings(
         yield Finding(
             "one_scene",
             "info",
-            "The metrics apply only to a scene that many videos share.",
+            "Many videos show the same scene, so the metrics may not hold in other scenes.",
             len(divided),
             "These videos look alike, as with one fixed camera, and are too many for one side of the split.",
             "To learn how the model does in another place, add videos of other scenes.",

@@ -122,7 +122,7 @@ def draw_gains(report: Report) -> list[RenderedPlot]:
         presentation = load_presentation(first.task)
         title = f"{label}, {presentation.class_metric} per class"
         caption = (
-            f"{title}: {sum(gains > EQUAL)} classes better, {sum(gains.abs() <= EQUAL)} equal (±{EQUAL} points), "
+            f"{title}: {sum(gains > EQUAL)} better, {sum(gains.abs() <= EQUAL)} equal (±{EQUAL} points), "
             f"{sum(gains < -EQUAL)} worse.{_caption(len(gains), presentation.examples)}"
         )
         plots.append(RenderedPlot(_bars(gains, f"difference in {presentation.class_metric}, points"), title, caption))

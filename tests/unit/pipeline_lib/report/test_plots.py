@@ -114,7 +114,7 @@ def test_a_class_must_change_by_over_a_tenth_of_a_point_to_count_as_better_or_wo
     compared = report(both)
     compared.comparisons = [Comparison(both, both, difference_of_videos(*np.zeros((2, 1, 54)), limit=1.0))]
     (drawn,) = class_report.draw_gains(compared)
-    assert "1 classes better, 3 equal (±0.1 points), 2 worse" in drawn.caption
+    assert "1 better, 3 equal (±0.1 points), 2 worse" in drawn.caption
     np.testing.assert_allclose([bar.get_width() for bar in drawn.figure.axes[0].patches], 100 * np.array(changes))
 
 
