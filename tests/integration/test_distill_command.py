@@ -151,8 +151,8 @@ def test_a_table_gives_a_student_that_is_deployed_moved_and_updated(folder: Path
 
 def test_the_suggested_fit_is_tested_on_the_same_segments_and_labels(folder: Path) -> None:
     table = pd.read_csv(folder / "clips.csv")[["path", "label", "subset"]]
-    early = table.assign(start=0.0, end=0.2)
-    late = table.assign(start=0.2, end=0.4, label=table["label"] + "|late")
+    early = table.assign(start=0.0, end=0.32)
+    late = table.assign(start=0.32, end=0.64, label=table["label"] + "|late")
     segments = pd.concat([early, late])
     segments.to_csv(folder / "clips.csv", index=False)
 
