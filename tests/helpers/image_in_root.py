@@ -97,7 +97,9 @@ class Root:
                     ignored = shutil.ignore_patterns("__pycache__")
                     shutil.copytree(path, place, dirs_exist_ok=True, ignore=ignored)
                 else:
-                    place.mkdir(parents=True, exist_ok=True)
+                    # As in Docker, only a target that ends in a slash is a folder.
+                    folder = place if target.endswith("/") else place.parent
+                    folder.mkdir(parents=True, exist_ok=True)
                     shutil.copy2(path, place)
         elif name == "ENV":
             self.environment |= dict(word.split("=", 1) for word in shlex.split(rest))
