@@ -24,7 +24,7 @@ COPY flowdistill /opt/pipeline/flowdistill
 COPY pipeline_lib /opt/pipeline/pipeline_lib
 
 # Neither the base image nor an editable package has bytecode, and jobs cannot write any here.
-RUN python -m compileall -q -x 'site-packages|/tests?/' /usr/local/lib/python3.11 /opt/pipeline
+RUN python -m compileall -q -x '(site|dist)-packages|/tests?/' /usr/local/lib/python3.11 /opt/pipeline
 
 # Any user may run it: what Snakemake, numba and matplotlib remember lies in folders that everybody may write to.
 RUN mkdir /opt/pipeline/.snakemake /opt/pipeline/output \
