@@ -17,8 +17,3 @@ repos:
         entry: .venv/bin/snakefmt
         language: system
         files: (^Snakefile|\.smk)$
-      - id: deno-fmt
-        name: deno fmt
-        entry: .venv/bin/deno fmt
-        language: system
-        files: ^flowdistill/study/review/static/.*\.js$

@@ -12,7 +12,6 @@ STAMP := .venv/.installed
 PYTEST = PATH="$(CURDIR)/$(BIN):$$PATH" pytest --numprocesses $(PROCESSES) --dist loadscope --max-worker-restart 0
 
 COMMA := ,
-DENO := DENO_NO_UPDATE_CHECK=1 $(BIN)/deno
 # If .venv has been partly deleted, its Python is the system's, and pip must not install anything there.
 PIP := $(BIN)/python -m pip install --quiet --disable-pip-version-check --require-virtualenv
 # Without bytecode, every job compiles PyTorch again if PYTHONDONTWRITEBYTECODE is set or .venv is read-only.
@@ -88,11 +87,10 @@ docs: $(STAMP) ## build the documentation site into site/; `.venv/bin/mkdocs ser
 	NO_MKDOCS_2_WARNING=1 $(BIN)/mkdocs build --strict --quiet
 
 .PHONY: format
-format: $(STAMP) ## format Python, Snakemake and JavaScript files
+format: $(STAMP) ## format Python and Snakemake files
 	$(BIN)/ruff format .
 	$(BIN)/ruff check --fix .
 	$(BIN)/snakefmt Snakefile bootstrap.smk rules
-	$(DENO) fmt --quiet
 
 .PHONY: lock
 lock: $(STAMP) ## for maintainers: run the golden tests, then declare that the code gives the same results (docs/reruns.md)
@@ -104,15 +102,12 @@ check-lock: $(STAMP) ## fail if stages.lock is out of date; required on main, no
 	$(BIN)/python -m pipeline_lib.artifacts.fingerprint --check
 
 .PHONY: lint
-lint: $(STAMP) ## check the format, lint and types of Python and JavaScript, the import order, the rules and the Dockerfile
+lint: $(STAMP) ## check the format, lint and types of the code, the import order, the rules and the Dockerfile
 	$(BIN)/ruff format --check --quiet .
 	$(BIN)/ruff check --quiet .
 	$(BIN)/lint-imports --no-cache --no-logo
 	$(BIN)/mypy
 	$(BIN)/snakefmt --check Snakefile bootstrap.smk rules
-	$(DENO) fmt --check
-	$(DENO) lint --quiet
-	$(DENO) check --quiet flowdistill/study/review/static/app.js
 	$(BIN)/hadolint Dockerfile
 	@PATH="$(CURDIR)/$(BIN):$$PATH" snakemake --lint
 
@@ -139,7 +134,7 @@ test-all: install lint ## lint and all tests but the soak tests; for the SLURM t
 	@$(PYTEST) -m "not soak"
 
 .PHONY: test-windows
-test-windows: $(STAMP) ## install the wheel under Wine, in WINE_FOLDER, and test fit, review, predict, export and flow there
+test-windows: $(STAMP) ## install the wheel under Wine, in WINE_FOLDER, and test fit, predict, export and flow there
 	PATH="$(CURDIR)/$(BIN):$$PATH" tests/platforms/wine.sh "$(WINE_FOLDER)"
 	"$(WINE_FOLDER)/run" python -P -m pytest tests/platforms/test_{primitives,commands}.py < /dev/null
 	PIPELINE_WINE="$$(realpath "$(WINE_FOLDER)/run")" $(BIN)/pytest tests/platforms/test_wine.py
@@ -149,7 +144,7 @@ soak: $(STAMP) ## the same tests with larger counts (many kills, many seeds); ho
 	@PATH="$(CURDIR)/$(BIN):$$PATH" pytest --soak --timeout 7200
 
 # The others train on whole datasets, for up to several hours each (docs/results.md): accuracy, student, detection on JHMDB,
-# encoders, familiarity, labeling and timeline. calibration, checking and forest_plot need their runs, and readme_figure needs its videos.
+# encoders, familiarity and timeline. forest_plot needs their runs, and readme_figure needs its videos.
 BENCHMARKS := camera checksums dag flow_command flow_stage frames heads loader loader_memory \
 	manifest predict probes raft scenes scores training_loader training_step tvl1
 

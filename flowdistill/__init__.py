@@ -31,9 +31,6 @@ if TYPE_CHECKING:
     from flowdistill.inference.prediction import Prediction
     from flowdistill.inference.predictor import Predictor
     from flowdistill.runs.spec import HeadOptions
-    from flowdistill.study.measures.results import StudyResults
-    from flowdistill.study.review.results_view import load_results
-    from flowdistill.study.sheet import read_observations
     from flowdistill.temporal.observation import Observation
     from flowdistill.temporal.regions import Region
     from flowdistill.workflow.target_results import load_target_results
@@ -62,7 +59,6 @@ __all__ = [
     "Predictor",
     "Region",
     "RunFeatures",
-    "StudyResults",
     "UserError",
     "Video",
     "View",
@@ -71,9 +67,7 @@ __all__ = [
     "fit",
     "list_models",
     "load_model",
-    "load_results",
     "load_target_results",
-    "read_observations",
     "register_dataset",
     "register_distance",
     "register_encoder",
@@ -95,7 +89,6 @@ _MODULES = {
     "Predictor": "flowdistill.inference.predictor",
     "Region": "flowdistill.temporal.regions",
     "RunFeatures": "flowdistill.api.run_features",
-    "StudyResults": "flowdistill.study.measures.results",
     "UserError": "pipeline_lib.utils.errors",
     "Video": "pipeline_lib.plugins",
     "View": "flowdistill.frames.views",
@@ -104,9 +97,7 @@ _MODULES = {
     "fit": "flowdistill.api.fit",
     "list_models": "pipeline_lib.plugins",
     "load_model": "flowdistill.inference.load",
-    "load_results": "flowdistill.study.review.results_view",
     "load_target_results": "flowdistill.workflow.target_results",
-    "read_observations": "flowdistill.study.sheet",
     "register_dataset": "pipeline_lib.plugins",
     "register_distance": "pipeline_lib.plugins",
     "register_encoder": "flowdistill.encoders.registry",

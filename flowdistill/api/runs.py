@@ -1,6 +1,5 @@
 """Open a run with the study tool, if that is installed."""
 
-from importlib.util import find_spec
 from pathlib import Path
 
 from flowdistill.fitting import run_state
@@ -11,12 +10,8 @@ EXCLUDE_FROM_FINGERPRINT = True
 
 
 def load_extension() -> Extension:
-    """Return the study tool's extension of ``fit``, or the plain one if that package has been removed."""
-    if find_spec("flowdistill.study") is None:
-        return Extension()
-    from flowdistill.study.extension import StudyExtension
-
-    return StudyExtension()
+    """Return the extension of ``fit``."""
+    return Extension()
 
 
 def open_run(folder: str | Path) -> FitSpec:

@@ -15,7 +15,6 @@ from flowdistill.cli import (
     maintenance,
     models,
     predict,
-    records,
     trust,
     workflow,
 )
@@ -43,7 +42,6 @@ _PANELS: dict[str, list[Any]] = {
         listing.app,
         maintenance.data,
     ],
-    "Label videos and score a study": [fit.review, records.resolve],
     "Develop and analyze networks": [
         models.train,
         models.evaluate,

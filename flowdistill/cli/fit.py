@@ -1,17 +1,12 @@
 """Train a model on a user's own videos with one command, and review their labels in the browser."""
 
-import logging
 from pathlib import Path
 from typing import Annotated, Literal
 
 from typer import Argument, Option
 
 from flowdistill.cli import common
-from flowdistill.cli.results import StudyOptions, show_results
-from pipeline_lib.artifacts.atomic import write_bytes
 from pipeline_lib.utils.errors import UserError
-
-logger = logging.getLogger(__name__)
 
 
 def fit(
@@ -158,110 +153,6 @@ def history(
     if restore is not None:
         restore_model(run, restore)
     print(f"{history_text(run)}\n{stale_export_warning(run)}".rstrip())
-
-
-def review(
-    run: Annotated[Path, Argument(help="An output folder of `fit`.")],
-    coder: Annotated[
-        str | None,
-        Option(metavar="NAME", help="The name of the coder. Each coder sees, edits and exports their own bouts."),
-    ] = None,
-    blind: Annotated[
-        bool,
-        Option("--blind", help="With --coder: hide file names, treatments and the model, and shuffle the recordings."),
-    ] = False,
-    train_on: Annotated[
-        str | None,
-        Option(metavar="NAME", help="From now on, use this coder's labels for training and results, and exit."),
-    ] = None,
-    port: Annotated[int, Option(min=0, max=65535, help="Port on 127.0.0.1.", show_default="a free one")] = 0,
-    browser: Annotated[bool, Option(help="Open the page in a browser.")] = True,
-    output: Annotated[
-        Path | None, common.output_option("Write the labels, or the --results, to this file and exit.")
-    ] = None,
-    select: Annotated[
-        int | None, Option(min=1, metavar="N", help="With --output: write the N clips or spans to label next.")
-    ] = None,
-    check: Annotated[
-        int | None, Option(min=1, metavar="N", help="With --output: write the N clips most likely to be mislabeled.")
-    ] = None,
-    results: Annotated[
-        bool,
-        Option("--results", help="Print a summary of the bouts in each recording, or the label of each clip."),
-    ] = False,
-    *,
-    study_options: StudyOptions,
-) -> None:
-    """Label videos, correct the model's suggestions and retrain in your browser.
-
-    flowdistill review run                          open the page
-    flowdistill review run --results -o bouts.csv   write the results
-    flowdistill review run -o labels.csv            export the labels
-    """
-    common.reject_options("--select", check=select and check)
-    common.reject_options("--results", select=results and select, check=results and check)
-    if not results:
-        study_options.reject("`review` without --results")
-    if (select or check) and not output:
-        raise UserError("--select and --check need --output FILE.csv.")
-    if output and output.exists():
-        # The file could contain the user's labels, so it is never overwritten.
-        raise UserError(f"{output} exists, and `review` never overwrites a file. Choose a different --output.")
-
-    is_export = output and not (results or select or check) and train_on is None
-    for name, is_given in {"--output": output, "--results": results, "--train-on": train_on is not None}.items():
-        if is_given:
-            common.reject_options(name, coder=not is_export and coder, blind=blind, port=port)
-
-    if output and is_export:
-        write_bytes(output, _exported_labels(run, coder))
-        print(f"Wrote {output}")
-        return
-
-    with common.waiting("Opening the run"):
-        from flowdistill.study.review.server import serve
-        from flowdistill.study.review.session import Session
-
-        session = Session(run, coder, blind)
-    if train_on is not None:
-        common.reject_options("--train-on", output=output, results=results)
-        session.train_on(train_on)
-        print(f"The labels of {train_on} will be used for training. To retrain, run: flowdistill fit {run}")
-        return
-
-    for warning in session.warnings():
-        logger.warning(warning)
-    if results:
-        with common.waiting("Computing the results"):
-            computed = session.results()
-        show_results(computed, output, study_options)
-    elif output:
-        write_bytes(output, session.selection(select, check))
-        print(f"Wrote {output}")
-    else:
-        serve(session, port, browser)
-
-
-def _exported_labels(run: Path, coder: str | None) -> bytes:
-    """Export the labels of a run. If it cannot be opened, export at least those that were made in `review`."""
-    from flowdistill.runs.spec import run_layout
-    from flowdistill.study.codings.export import format_export, stored_rows
-    from flowdistill.study.codings.store import CodingStore
-    from flowdistill.study.review.session import Session
-
-    try:
-        session = Session(run, coder)
-    except UserError as error:
-        layout = run_layout(run)
-        rows = list(stored_rows(CodingStore(layout.codings()), coder)) if layout else []
-        if not rows:
-            raise
-        logger.warning(f"{error}\nThe export therefore has only the labels from `review`, without subjects or subsets.")
-        return format_export(rows, run.absolute().name)
-
-    for warning in session.warnings():
-        logger.warning(warning)
-    return session.merged_labels(session.coder)
 
 
 def embed_shard(job: Path, output: Path, threads: int = 1) -> None:

@@ -1,15 +1,13 @@
 """Provide a finished run of the small project as the starting point of integration tests."""
 
 import os
-import shutil
 import subprocess
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from pathlib import Path
 
 import pytest
 from filelock import FileLock
-from playwright.sync_api import Browser, sync_playwright
 from small_project import SMALL, Project, copy_sources
 
 
@@ -69,12 +67,3 @@ def finished(sources: Project, tmp_path_factory: pytest.TempPathFactory) -> Proj
 def project(finished: Project, tmp_path: Path) -> Project:
     """Return a copy of the finished project that a test may modify."""
     return finished.copy(tmp_path / "project")
-
-
-@pytest.fixture(scope="module")
-def browser() -> Iterator[Browser]:
-    chromium = shutil.which("chromium")
-    if not chromium:
-        pytest.skip("no `chromium` on PATH, and pip cannot install one: apt-get install chromium")
-    with sync_playwright() as playwright:
-        yield playwright.chromium.launch(executable_path=chromium, args=["--disable-gpu"])
