@@ -22,6 +22,7 @@ class Detection(ObjectiveSettings):
         "rand_augment": "has boxes, which do not follow the pixels that it moves",
         "mixup": "has boxes, and those of two clips do not fit one image",
     }
+    aux_head_keys: ClassVar[set[str]] = {"endpoint", "temporal_pool", "pool_size", "aligned", "activation"}
     endpoint: str = "res5"
     """Backbone layer that feeds the RoI head. It should have a spatial stride of 16: ``res5`` of a Slow network with
     ``dilated_res5``, or ``Mixed_4f`` of S3D."""
@@ -73,6 +74,12 @@ class JointDetection(Detection):
     name: Literal["joint_detection"] = "joint_detection"  # type: ignore[assignment]
     module: ClassVar[str] = "pipeline_lib.objectives.joint_detection"
     modalities: ClassVar[tuple[str, ...]] = ("rgb", "rgb+flow")
+    aux_head_keys: ClassVar[set[str]] = Detection.aux_head_keys | {
+        "image_depth",
+        "image_width",
+        "anchor_sizes",
+        "class_agnostic_boxes",
+    }
     endpoint: str = "Mixed_4e"
     """Backbone layer from which box features are pooled. It should have a spatial stride of 16 (S3D-G, section 5.3)."""
     image_depth: Literal[18, 34, 50] = 50

@@ -9,7 +9,8 @@ from pydantic import AfterValidator, Field, NonNegativeInt, PositiveInt, model_v
 
 from pipeline_lib.config.base import Fraction, PositiveFraction, Section
 from pipeline_lib.config.models import ModelConfig
-from pipeline_lib.config.objectives import Classification, Objective
+from pipeline_lib.config.objective_registry import Objective
+from pipeline_lib.config.objectives import Classification
 from pipeline_lib.config.training import PadMode, merged
 from pipeline_lib.utils.errors import UserError
 

@@ -13,14 +13,13 @@ from pydantic import Field, PositiveFloat, field_serializer
 
 from pipeline_lib.config.base import Section
 from pipeline_lib.config.data import FrameFormat, Motion
-from pipeline_lib.config.detection import Detection, JointDetection
 from pipeline_lib.config.errors import parsed
 from pipeline_lib.config.experiments import Averaged, EvalConfig
 from pipeline_lib.config.job_specs import TrainingSpec
 from pipeline_lib.config.model_registry import NETWORKS
 from pipeline_lib.config.models import ModelConfig
 from pipeline_lib.config.objective_base import ObjectiveSettings
-from pipeline_lib.config.objectives import FlowRegression
+from pipeline_lib.config.objective_registry import HEADS
 from pipeline_lib.config.registry import TASKS, eval_modalities
 from pipeline_lib.config.training import SamplingConfig
 from pipeline_lib.utils.errors import UserError
@@ -36,16 +35,6 @@ SAMPLING_KEYS = {
     "crop",
     "resize",
     "short_side",
-}
-_ROI_KEYS = {"endpoint", "temporal_pool", "pool_size", "aligned", "activation"}
-# Head name -> (settings that build such a head, the keys of these settings that define its architecture).
-_HEADS: dict[str, tuple[ObjectiveSettings, set[str]]] = {
-    "flow_regression": (FlowRegression(ce_weight=0.0), {"endpoint", "decoder", "decoder_width", "unit"}),
-    "detection": (Detection(), _ROI_KEYS),
-    "joint_detection": (
-        JointDetection(image_init="random"),
-        _ROI_KEYS | {"image_depth", "image_width", "anchor_sizes", "class_agnostic_boxes"},
-    ),
 }
 
 
@@ -114,7 +103,7 @@ class InferenceConfig(Section):
         objective = spec.objective
         head = None
         if objective.aux_head is not None:
-            options = objective.model_dump(mode="json", include=_HEADS[objective.name][1])
+            options = objective.model_dump(mode="json", include=objective.aux_head_keys)
             head = ModelConfig(name=options.pop("name"), options=options)
 
         uses_flow = "flow" in eval_modalities(objective.task or "classification", spec.modality)
@@ -164,7 +153,7 @@ class InferenceConfig(Section):
         return config
 
     def _check_names(self) -> None:
-        for key, name, valid in (("task", self.task, TASKS), ("head", self.head and self.head.name, _HEADS)):
+        for key, name, valid in (("task", self.task, TASKS), ("head", self.head and self.head.name, HEADS)):
             if name is not None and name not in valid:
                 raise UserError(f"unknown {key} {name!r}")
         # These properties validate their options.
@@ -175,5 +164,5 @@ class InferenceConfig(Section):
         """The objective settings that build ``head``."""
         if self.head is None:
             return None
-        defaults = _HEADS[self.head.name][0]
+        defaults = HEADS[self.head.name]
         return parsed(type(defaults), defaults.model_dump() | self.head.options, "config.head.options")

@@ -13,7 +13,7 @@ from pipeline_lib.config.data import DatasetConfig, FrameFormat, Motion, Synthet
 from pipeline_lib.config.download import Download
 from pipeline_lib.config.experiments import Averaged, EvalConfig
 from pipeline_lib.config.models import ModelConfig
-from pipeline_lib.config.objectives import Objective
+from pipeline_lib.config.objective_registry import Objective
 from pipeline_lib.config.paper_tables import PaperTable
 from pipeline_lib.config.proposals import Proposals
 from pipeline_lib.config.root import SELECTED, Hardware

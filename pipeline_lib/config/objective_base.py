@@ -41,6 +41,8 @@ class ObjectiveSettings(Section):
     """Supported input modalities."""
     unsuited: ClassVar[dict[str, str]] = {}
     """Unsupported augmentations (``rand_augment``, ``random_erasing``, ``mixup``), each with the reason."""
+    aux_head_keys: ClassVar[set[str]] = set()
+    """The settings that define the architecture of ``aux_head``. They are saved with the weights."""
 
     @property
     def task(self) -> str | None:

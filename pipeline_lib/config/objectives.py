@@ -1,25 +1,21 @@
-"""Configuration of training objectives."""
+"""Configuration of training objectives. ``objective_registry`` selects one of these classes by its name."""
 
 from collections.abc import Iterator
-from typing import Annotated, Any, ClassVar, Literal, Self
+from typing import Annotated, ClassVar, Literal, Self
 
 from pydantic import (
     AfterValidator,
     ConfigDict,
-    Discriminator,
     Field,
     NonNegativeFloat,
     NonNegativeInt,
     PositiveFloat,
     PositiveInt,
-    Tag,
-    WithJsonSchema,
     model_validator,
 )
 
 from pipeline_lib.config.base import PositiveFraction, ProperFraction
 from pipeline_lib.config.data import builtin_or_plugin, one_of
-from pipeline_lib.config.detection import Detection, JointDetection
 from pipeline_lib.config.models import ModelConfig
 from pipeline_lib.config.objective_base import ObjectiveSettings
 from pipeline_lib.config.registry import PLUGINS
@@ -198,6 +194,7 @@ class FlowRegression(ObjectiveSettings):
         "random_erasing": "predicts flow for every pixel, which is undefined for erased ones",
         "mixup": "predicts the flow of one clip, which is undefined for mixed clips",
     }
+    aux_head_keys: ClassVar[set[str]] = {"endpoint", "decoder", "decoder_width", "unit"}
     endpoint: str = "MaxPool_3a_3x3"
     """Layer that feeds the decoder. The flow rows of Table 6 use the paper's layer 3A."""
     decoder: Literal["simple", "spatial", "pwc", "none"] = "pwc"
@@ -368,24 +365,3 @@ class PluginObjective(ObjectiveSettings):
     @property
     def needs_flow(self) -> bool:  # type: ignore[override]
         return self.reads_motion
-
-
-def _objective_tag(value: Any) -> str:
-    name = value.get("name") if isinstance(value, dict) else getattr(value, "name", None)
-    return str(name) if name in BUILTIN_OBJECTIVES else "plugin"
-
-
-_PLUGIN_SCHEMA = {"type": "object", "not": {"properties": {"name": {"enum": list(BUILTIN_OBJECTIVES)}}}}
-
-Objective = Annotated[
-    Annotated[Classification, Tag("classification")]
-    | Annotated[Distillation, Tag("distillation")]
-    | Annotated[StemDistillation, Tag("stem_distillation")]
-    | Annotated[FlowRegression, Tag("flow_regression")]
-    | Annotated[FlowHistograms, Tag("flow_histograms")]
-    | Annotated[MotionDistillation, Tag("modist")]
-    | Annotated[Detection, Tag("detection")]
-    | Annotated[JointDetection, Tag("joint_detection")]
-    | Annotated[PluginObjective, WithJsonSchema(_PLUGIN_SCHEMA), Tag("plugin")],
-    Discriminator(_objective_tag),
-]

@@ -42,6 +42,10 @@ def proposal_modules(settings: Proposals) -> list[str]:
     return ["pipeline_lib.tasks.detection.proposals", *detector]
 
 
+TEACHER = "pipeline_lib.training.teacher"
+"""The module that loads a student's teacher."""
+
+
 def training_modules(spec: TrainingSpec) -> list[str]:
     """Return the modules of the trainer, the objective, the models and the teacher.
 
@@ -55,6 +59,8 @@ def training_modules(spec: TrainingSpec) -> list[str]:
         spec.objective.module,
         *(resolve(model.name)[0] for model in networks),
     }
+    if spec.teacher is not None:
+        modules.add(TEACHER)
     modules.update(plugin_modules("objective", spec.objective.name))
     modules.update(plugin_modules("distance", getattr(spec.objective, "distance", "")))
     task = spec.objective.task

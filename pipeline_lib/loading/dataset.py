@@ -11,7 +11,7 @@ import signal
 import sys
 import threading
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import lru_cache
 from pathlib import Path
@@ -40,11 +40,11 @@ from pipeline_lib.loading.sampling import (
     COLORS,
     PADDING,
     ClipRequest,
+    StoredVideo,
     epoch_order,
     generator,
     num_uniform,
     random_request,
-    resampled_request,
 )
 from pipeline_lib.loading.transport import empty_clips, receive_batches, shared, use_shared_buffers
 from pipeline_lib.utils.cpu import worker_context
@@ -238,7 +238,8 @@ class TrainingClips(Dataset[Batch]):
 
     Attributes:
         balanced: If set, it chooses the labeled videos.
-        resampled: The modalities that are read at the size and stride of another recipe, because a teacher takes them.
+        resampled: For each modality that a teacher takes at another size and stride, the function that converts a
+            request for the student's clip to one for the teacher's.
     """
 
     reader: ClipReader
@@ -258,7 +259,7 @@ class TrainingClips(Dataset[Batch]):
         self.class_weights: Tensor | None = None
         self.multi_label = False
         self.balanced: BalancedVideos | None = None
-        self.resampled: dict[str, SamplingConfig] = {}
+        self.resampled: dict[str, Callable[[ClipRequest, StoredVideo], ClipRequest]] = {}
 
     def request(self, sample: int) -> ClipRequest:
         """Return the clip request for a global sample index."""
@@ -325,8 +326,8 @@ class TrainingClips(Dataset[Batch]):
     def _read(self, requests: Sequence[ClipRequest]) -> Batch:
         index = self.reader.index
         batch = self.reader.read(requests, [name for name in self.reader.modalities if name not in self.resampled])
-        for modality, sampling in self.resampled.items():
-            own_requests = [resampled_request(request, sampling, index.video(request.video)) for request in requests]
+        for modality, resample in self.resampled.items():
+            own_requests = [resample(request, index.video(request.video)) for request in requests]
             batch |= self.reader.read(own_requests, [modality])
         return batch
 

@@ -152,7 +152,7 @@ def cross_entropy(logits: Tensor, batch: Outputs, label_smoothing: float = 0.0) 
             losses = batch["class_weights"][labels] * losses
         return losses.mean()
 
-    return _mixed(mean_loss, batch)
+    return mixed_metric(mean_loss, batch)
 
 
 def binary_cross_entropy(logits: Tensor, batch: Outputs, label_smoothing: float = 0.0) -> Tensor:
@@ -169,15 +169,11 @@ def binary_cross_entropy(logits: Tensor, batch: Outputs, label_smoothing: float 
 
 def batch_top1(logits: Tensor, batch: Outputs) -> Tensor:
     """Compute top-1 accuracy. With mixup, the two labels are weighted by λ and 1 − λ."""
-    return _mixed(lambda labels: top1(logits, labels), batch)
+    return mixed_metric(lambda labels: top1(logits, labels), batch)
 
 
-def batch_labeled_fraction(batch: Outputs) -> Tensor:
-    """Compute the fraction of the clips that have a label. Mixed labels are weighted as in ``batch_top1``."""
-    return _mixed(lambda labels: (labels >= 0).float().mean(), batch)
-
-
-def _mixed(metric: Callable[[Tensor], Tensor], batch: Outputs) -> Tensor:
+def mixed_metric(metric: Callable[[Tensor], Tensor], batch: Outputs) -> Tensor:
+    """Apply a function of labels (B,) to a batch. With mixup, its two sets of labels are weighted by λ and 1 − λ."""
     value = metric(batch["labels"])
     if "lam" not in batch:
         return value

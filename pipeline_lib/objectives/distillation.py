@@ -5,6 +5,8 @@ equations 1 and 2. The teacher (temporal stream) takes optical flow and the stud
 corresponding RGB frames.
 """
 
+from functools import partial
+
 import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
@@ -14,6 +16,7 @@ from pipeline_lib.config.objectives import Distillation
 from pipeline_lib.config.registry import PLUGINS, streams
 from pipeline_lib.loading.batches import input_clip
 from pipeline_lib.loading.dataset import ClipReader, TrainingClips
+from pipeline_lib.loading.teacher_requests import resampled_request
 from pipeline_lib.models.base import LOGITS, VideoNetwork
 from pipeline_lib.models.build import build_network
 from pipeline_lib.objectives.base import (
@@ -21,10 +24,10 @@ from pipeline_lib.objectives.base import (
     Outputs,
     TrainingObjective,
     TrainModule,
-    batch_labeled_fraction,
     batch_top1,
     binary_cross_entropy,
     cross_entropy,
+    mixed_metric,
 )
 from pipeline_lib.objectives.distillation_loss import DistillationLoss
 from pipeline_lib.utils.errors import UserError
@@ -140,7 +143,7 @@ class DistillationObjective(TrainingObjective):
         clips = super().training_clips(reader, flip, no_flip_labels)
         assert isinstance(clips, TrainingClips)
         if self.modality not in streams(self.teacher_modality):
-            clips.resampled = {self.teacher_modality: self.teacher_sampling}
+            clips.resampled = {self.teacher_modality: partial(resampled_request, sampling=self.teacher_sampling)}
         return clips
 
     def losses(self, student: Forward, batch: Outputs, teacher: Forward | None = None) -> Outputs:
@@ -186,7 +189,7 @@ class DistillationObjective(TrainingObjective):
         if settings.unlabeled:
             # Rescaling estimates the mean over the labeled videos, so adding unlabeled ones does not change λ's role.
             ce_loss = ce_loss / self.labeled_fraction
-            metrics["labeled"] = batch_labeled_fraction(batch)
+            metrics["labeled"] = mixed_metric(lambda labels: (labels >= 0).float().mean(), batch)
 
         return {
             "total": settings.ce_weight * ce_loss + settings.distill_weight * distill_loss,

@@ -3,6 +3,7 @@
 from collections.abc import Callable
 
 from pipeline_lib.config.job_specs import TrainingSpec
+from pipeline_lib.config.objectives import PluginObjective
 from pipeline_lib.config.registry import PLUGINS
 from pipeline_lib.loading.batches import input_clip
 from pipeline_lib.models.base import LOGITS
@@ -23,6 +24,8 @@ def _on_batches(model: Forward, modality: str, with_logits: bool = True) -> Call
 
 class FunctionObjective(TrainingObjective):
     """An objective that was registered with ``register_objective``."""
+
+    settings: PluginObjective
 
     def __init__(self, spec: TrainingSpec) -> None:
         super().__init__(spec)

@@ -24,7 +24,7 @@ from pipeline_lib.config.job_specs import EnsembleSpec, EvaluationSpec, Features
 from pipeline_lib.config.model_options import ImageNet
 from pipeline_lib.config.model_registry import resolve
 from pipeline_lib.config.models import ModelConfig, builtin_weights
-from pipeline_lib.config.objectives import Objective
+from pipeline_lib.config.objective_registry import Objective
 from pipeline_lib.config.registry import TASKS, eval_modalities, streams
 from pipeline_lib.config.root import Config
 from pipeline_lib.config.training import Recipe

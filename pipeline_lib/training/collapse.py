@@ -1,4 +1,4 @@
-"""Detect training runs that learn nothing: a collapsed model, or a teacher that ignores its input."""
+"""Detect training runs that have collapsed and learn nothing."""
 
 import logging
 from collections import Counter
@@ -6,11 +6,8 @@ from collections.abc import Mapping, Sequence
 from itertools import chain
 from typing import Any
 
-import torch
-from torch import Tensor
-
 from pipeline_lib.config.training import Recipe
-from pipeline_lib.objectives.base import Forward, TrainingObjective
+from pipeline_lib.objectives.base import TrainingObjective
 from pipeline_lib.training.metrics_log import AverageMeter
 
 logger = logging.getLogger(__name__)
@@ -19,8 +16,6 @@ MIN_WINDOW_STEPS = 100
 MAX_WINDOW_STEPS = 1000
 MAX_CHANCE = 0.1
 """If one class has more of the videos than this, a useful classifier can be less accurate than always guessing it."""
-MIN_VARIATION = 1e-3
-"""Smallest standard deviation of an output across clips, relative to its magnitude. bfloat16 rounds away more."""
 
 
 class CollapseMonitor:
@@ -80,20 +75,3 @@ class CollapseMonitor:
         """Load the state from a checkpoint."""
         self.meter.restore(state["meter"])
         self.symptom = state["symptom"]
-
-
-@torch.no_grad()
-def ignores_input(model: Forward, endpoint: str, clips: Tensor) -> bool:
-    """Return True if a model gives practically the same output for clips that differ.
-
-    Args:
-        model: A model in eval mode.
-        endpoint: The layer whose output is compared.
-        clips: At least two model inputs, (B, C, T, H, W).
-    """
-    outputs = torch.cat([model(clip[None], (endpoint,))[endpoint] for clip in clips])
-    return _varies(clips) and not _varies(outputs)
-
-
-def _varies(values: Tensor) -> bool:
-    return float(values.std(dim=0).mean()) > MIN_VARIATION * float(values.abs().mean())

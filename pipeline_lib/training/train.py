@@ -10,7 +10,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import Any, cast
+from typing import Any
 
 import torch
 from torch import nn
@@ -34,21 +34,20 @@ from pipeline_lib.config.job_specs import TrainingSpec
 from pipeline_lib.config.models import backbone_files
 from pipeline_lib.config.registry import streams
 from pipeline_lib.config.root import Hardware
-from pipeline_lib.config.stage_modules import training_modules
-from pipeline_lib.loading.batches import input_clip, to_model_input
+from pipeline_lib.config.stage_modules import TEACHER, training_modules
 from pipeline_lib.loading.index import ClipIndex
 from pipeline_lib.loading.sampling import INITIALIZATION, generator
 from pipeline_lib.loading.training_clips import summarize_index
 from pipeline_lib.models import batch_norm
-from pipeline_lib.models.base import LOGITS, TwoStreams, VideoNetwork
-from pipeline_lib.models.build import autocast_dtype, build_network, load_network, to_device
-from pipeline_lib.models.initialize import initialize, match_classes, same_classes, summarize_keys
+from pipeline_lib.models.base import TwoStreams, VideoNetwork
+from pipeline_lib.models.build import autocast_dtype, build_network, to_device
+from pipeline_lib.models.initialize import initialize, match_classes, summarize_keys
 from pipeline_lib.models.io import load_weights, save_weights
-from pipeline_lib.objectives.base import Outputs, TrainingObjective, TrainModule
+from pipeline_lib.objectives.base import TrainingObjective, TrainModule
 from pipeline_lib.tasks.base import load_task
 from pipeline_lib.tracking.runs import RunLogger
 from pipeline_lib.training.checkpoints import EXIT_INTERRUPTED, CheckpointPolicy, Checkpoints
-from pipeline_lib.training.collapse import CollapseMonitor, ignores_input
+from pipeline_lib.training.collapse import CollapseMonitor
 from pipeline_lib.training.inputs import (
     MicroBatches,
     clip_bytes,
@@ -69,11 +68,6 @@ from pipeline_lib.utils.platforms import STOP_SIGNALS
 from pipeline_lib.utils.signals import catch_signals
 
 logger = logging.getLogger(__name__)
-
-_TEACHER_CHECK_CLIPS = 4
-_CALIBRATION_CLIPS = 32
-# A shorter training only tests that the workflow runs, so a useless teacher must not stop it.
-_SMOKE_TEST_STEPS = 50
 
 
 def train(
@@ -268,83 +262,18 @@ def _prepare_teacher(
     objective: TrainingObjective, layout: Layout, classes: Sequence[str], batches: MicroBatches, device: torch.device
 ) -> nn.Module | None:
     """Load and check the teacher, if there is one, and calibrate the objective on its outputs."""
-    teacher = _load_teacher(objective.spec, layout, classes, device)
-    if teacher is None:
+    path = teacher_path(objective.spec, layout)
+    if path is None:
         return None
-    check_teacher(teacher, objective, batches, device)
-    objective.calibrate(teacher, (to_model_input(clip, device) for clip in batches.first_clips(_CALIBRATION_CLIPS)))
-    return cast(nn.Module, torch.compile(teacher)) if objective.spec.hardware.compile else teacher
+    module = importlib.import_module(TEACHER)
+    teacher: nn.Module = module.prepare_teacher(path, objective, classes, batches, device)
+    return teacher
 
 
 def teacher_path(spec: TrainingSpec, layout: Layout) -> Path | None:
     """Return the path of the teacher's weights, if there is a teacher."""
     teacher = spec.teacher
     return None if teacher is None else layout.weights(teacher.experiment, teacher.split, teacher.seed)
-
-
-def _load_teacher(spec: TrainingSpec, layout: Layout, classes: Sequence[str], device: torch.device) -> nn.Module | None:
-    """Load the teacher, frozen and in eval mode, if there is one."""
-    path = teacher_path(spec, layout)
-    if path is None:
-        return None
-    network, config = load_network(path)
-    teacher_classes = config.classes or ()
-    matches = match_classes(classes, teacher_classes)
-    if len(matches) < len(classes):
-        if spec.objective.distills_logits:
-            raise UserError(
-                f"experiment {spec.experiment}: its teacher {path} does not predict all {len(classes)} classes of "
-                f"{spec.dataset}. Choose a teacher that does, or {spec.objective.feature_distillation_hint}."
-            )
-    elif not same_classes(teacher_classes, classes):
-        return to_device(_ClassSubsetTeacher(network, list(matches.values())), device).eval()
-    return to_device(TrainModule(network), device).eval()
-
-
-class _ClassSubsetTeacher(TrainModule):
-    """A teacher whose logits are restricted to the student's classes, in the student's order."""
-
-    def __init__(self, network: VideoNetwork, indices: Sequence[int]) -> None:
-        super().__init__(network)
-        self.indices: torch.Tensor
-        self.register_buffer("indices", torch.tensor(indices), persistent=False)
-
-    def forward(self, clip: torch.Tensor, names: tuple[str, ...]) -> Outputs:
-        """Return features by endpoint name, with ``logits`` of the shape (B, len(indices))."""
-        outputs = super().forward(clip, names)
-        return {name: x.index_select(1, self.indices) if name == LOGITS else x for name, x in outputs.items()}
-
-
-def check_teacher(
-    teacher: nn.Module, objective: TrainingObjective, batches: MicroBatches, device: torch.device
-) -> None:
-    """Check that the teacher's outputs depend on its input.
-
-    Args:
-        teacher: The teacher in eval mode.
-        objective: Names the distilled endpoints.
-        batches: Supplies a few training clips.
-        device: The teacher's device.
-
-    Raises:
-        UserError: If an endpoint is constant. A smoke test of fewer than 50 steps only warns.
-    """
-    spec = objective.spec
-    assert spec.teacher is not None
-    inputs = [to_model_input(batch, device) for batch in batches.first_clips(_TEACHER_CHECK_CLIPS)]
-    clips = torch.cat([input_clip(batch, spec.teacher.modality) for batch in inputs])
-
-    for endpoint in objective.teacher_endpoints:
-        if not ignores_input(teacher, endpoint, clips):
-            continue
-        message = (
-            f"experiment {spec.experiment}: the output `{endpoint}` of its teacher {spec.teacher.experiment} does not "
-            "depend on the input, so there is nothing to distill. Train the teacher for longer, or set its "
-            "recipe.precise_bn_batches to 20 in case its BatchNorm statistics have not converged."
-        )
-        if spec.recipe.num_steps >= _SMOKE_TEST_STEPS:
-            raise UserError(message)
-        logger.warning(f"warning: {message}")
 
 
 # Training

@@ -5,7 +5,7 @@ from typing import Any
 from small_tree import training_spec
 
 from pipeline_lib.config.data import Motion
-from pipeline_lib.config.objectives import Objective
+from pipeline_lib.config.objective_registry import Objective
 from pipeline_lib.training.train import build_objective
 
 

@@ -19,7 +19,8 @@ from pipeline_lib.artifacts.tables import write_table
 from pipeline_lib.config.inference import InferenceConfig
 from pipeline_lib.config.job_specs import TrainingSpec
 from pipeline_lib.config.models import ModelConfig
-from pipeline_lib.config.objectives import Classification, Distillation, Objective
+from pipeline_lib.config.objective_registry import Objective
+from pipeline_lib.config.objectives import Classification, Distillation
 from pipeline_lib.config.root import Hardware
 from pipeline_lib.config.training import OptimizerConfig, Recipe, SamplingConfig, Schedule
 from pipeline_lib.models.build import build_network

@@ -201,7 +201,7 @@ def test_a_description_change_reruns_the_report_and_an_ensemble_follows_its_memb
 
 
 @pytest.mark.slow
-def test_configuration_code_that_runs_in_a_job_reruns_training_but_no_data_stage(project: Project) -> None:
+def test_editing_the_settings_class_of_the_students_objective_reruns_only_the_student(project: Project) -> None:
     project.edit(
         "pipeline_lib/config/objectives.py",
         "teacher_endpoint or self.endpoint",
@@ -209,7 +209,7 @@ def test_configuration_code_that_runs_in_a_job_reruns_training_but_no_data_stage
     )
     outcome = project.plan("demo")
     assert outcome.jobs["distill"] == 1 and "config.objectives:Distillation" in outcome.text
-    assert not {"generate_videos", "manifest", "extract_frames", "extract_motion"} & set(outcome.jobs)
+    assert outcome.folders == STUDENT_AND_FOLLOWERS
 
 
 @pytest.mark.slow

@@ -36,6 +36,7 @@ from pipeline_lib.motion.extract import decode_frame, extract_motion
 from pipeline_lib.motion.self_test import moving_texture
 from pipeline_lib.objectives import classification
 from pipeline_lib.orchestration.plan import load_plan
+from pipeline_lib.training import teacher as teacher_loading
 from pipeline_lib.training.inputs import plan_batches
 from pipeline_lib.training.memory import apply_activation_checkpointing
 from pipeline_lib.training.train import train
@@ -117,7 +118,7 @@ def training(spec: TrainingSpec, root: Path, output: Path, plant=None) -> dict:
 
 def skip_teacher_check() -> None:
     """Leave out the only pass that is meant to run in float32."""
-    sys.modules[train.__module__].check_teacher = lambda *_: None
+    teacher_loading.check_teacher = lambda *_: None
 
 
 def test_distillation_runs_on_two_gpus(packed, tmp_path):

@@ -26,7 +26,8 @@ from pipeline_lib.config.data import Motion
 from pipeline_lib.config.detection import Detection, JointDetection
 from pipeline_lib.config.inference import InferenceConfig
 from pipeline_lib.config.models import ModelConfig
-from pipeline_lib.config.objectives import FlowRegression, Objective
+from pipeline_lib.config.objective_registry import Objective
+from pipeline_lib.config.objectives import FlowRegression
 from pipeline_lib.config.training import SamplingConfig
 from pipeline_lib.models.build import build_network
 from pipeline_lib.models.io import load_weights, save_weights

@@ -3,6 +3,7 @@
 import re
 from collections.abc import Iterable
 from pathlib import Path
+from typing import get_args
 
 import pytest
 from golden_recipes import trained_names
@@ -11,10 +12,13 @@ from pipeline_lib.artifacts.fingerprint import module_file, read_lock, source_ha
 from pipeline_lib.config.data import DatasetConfig, Motion
 from pipeline_lib.config.model_registry import INCEPTION, RESNET, SLOW, resolve
 from pipeline_lib.config.motions import METHODS
+from pipeline_lib.config.objective_base import ObjectiveSettings
+from pipeline_lib.config.objective_registry import Objective
 from pipeline_lib.config.proposals import AnnotatedBoxes, HubDetector, TorchvisionDetector
 from pipeline_lib.config.stage_modules import (
     REPORT,
     STRENGTH,
+    TEACHER,
     ensemble_modules,
     evaluation_modules,
     features_modules,
@@ -28,6 +32,7 @@ from pipeline_lib.stages import stage_names
 from pipeline_lib.utils.caches import PACKAGE, PACKAGE_NAMES
 
 REPOSITORY = Path(__file__).resolve().parents[4]
+SETTINGS = [get_args(member)[0] for member in get_args(get_args(Objective)[0])]
 TRAININGS = ("baseline_demo", "d3d_demo", "s3dg_flow_loss_k400", "r2plus1d_18_8f_k400", "slow_r50_k400", "modist_demo")
 
 
@@ -114,6 +119,32 @@ def test_training_does_not_depend_on_unused_objectives(closures: dict[str, list[
         modules = {name for name in closures[f"train {experiment}"] if name.startswith("objectives.")}
         assert modules - {f"objectives.{objective}_loss"} == {"objectives.base", f"objectives.{objective}"}
     assert "objectives.modist.views" in closures["train modist_demo"]
+
+
+def settings_classes(modules: Iterable[str]) -> set[str]:
+    """Name the objectives' settings classes that are in the key of a job."""
+    names = {name.partition(":")[2] for name in source_hashes(modules) if name.startswith("pipeline_lib.config.")}
+    return names & {settings.__name__ for settings in SETTINGS}
+
+
+@pytest.mark.parametrize("settings", SETTINGS)
+def test_a_training_depends_on_the_settings_class_of_its_own_objective_only(settings: type[ObjectiveSettings]) -> None:
+    modules = ["pipeline_lib.stages.train:run", TEACHER, settings.module]
+    assert settings_classes(modules) == {ancestor.__name__ for ancestor in settings.__mro__ if ancestor in SETTINGS}
+
+
+def test_an_evaluation_depends_only_on_the_settings_class_of_its_head() -> None:
+    def of_task(task: str) -> set[str]:
+        return settings_classes(["pipeline_lib.stages.evaluate:run", *evaluation_modules("s3dg_slim", task)])
+
+    assert of_task("classification") == of_task("multi_label") == set()
+    assert of_task("flow") == {"FlowRegression"}
+    assert of_task("detection") == {"Detection", "JointDetection"}
+
+
+def test_only_a_student_depends_on_the_code_that_loads_and_feeds_a_teacher(closures: dict[str, list[str]]) -> None:
+    for module in ("training.teacher", "loading.teacher_requests"):
+        assert [stage for stage, modules in closures.items() if module in modules] == ["train d3d_demo"]
 
 
 def test_frame_extraction_does_not_depend_on_flow_or_networks(closures: dict[str, list[str]]) -> None:

@@ -20,7 +20,7 @@ def packed(tmp_path_factory):
 
 @pytest.mark.slow
 def test_a_short_run_gives_a_usable_teacher_and_a_constant_teacher_is_refused(packed, tmp_path, monkeypatch):
-    monkeypatch.setattr("pipeline_lib.training.train._SMOKE_TEST_STEPS", 1)
+    monkeypatch.setattr("pipeline_lib.training.teacher._SMOKE_TEST_STEPS", 1)
     model = {"name": "s3dg_slim", "options": {"depth_multiplier": 0.5}}
 
     def distill(name, momentum):
