@@ -2,7 +2,7 @@
 
 The videos show a disk that alternately walks and rests in a textured arena with sensor noise. They are encoded at the
 bit rates of typical cameras. The model uses 2 s windows and no backbone. The figures cover the whole command,
-including Python's start-up. The goal for one region is at most 1.25 times the CPU time of PyAV, in less than 1.5 GB.
+including Python's start-up. The goal is at most 1.25 times the CPU time of PyAV, in less than 1.5 GB.
 """
 
 import argparse
@@ -12,7 +12,6 @@ import sys
 import tempfile
 import time
 from pathlib import Path
-from typing import NamedTuple
 
 import av
 import cv2
@@ -36,17 +35,6 @@ ENCODINGS = {
     "hevc": f"-c:v libx265 -preset ultrafast -x265-params log-level=none -g 60 -b:v 8M {HD_COLORS}",
     "mjpeg": "-c:v mjpeg -b:v 50M -pix_fmt yuvj422p",
 }
-QUADRANTS = ("a=0,0,960,540", "b=960,0,960,540", "c=0,540,960,540", "d=960,540,960,540")
-
-
-class Case(NamedTuple):
-    """The encoding of a recording, and the regions to predict."""
-
-    encoding: str
-    regions: tuple[str, ...] = ()
-
-
-CASES = {name: Case(name) for name in ENCODINGS} | {"h264_four_regions": Case("h264", QUADRANTS)}
 
 
 def render_loop(path: Path, encoding: str, height: int) -> None:
@@ -98,13 +86,13 @@ def decoding_seconds(video: Path) -> float:
     return time.process_time() - start
 
 
-def measure(run: Path, video: Path, regions: tuple[str, ...], minutes: int) -> dict[str, float]:
+def measure(run: Path, video: Path, minutes: int) -> dict[str, float]:
     reference = decoding_seconds(video)
 
     with tempfile.TemporaryDirectory() as folder:
         command = [*FLOWDISTILL, "predict", run, video, "--timeline", "-o", Path(folder, "events.csv")]
         start = time.perf_counter()
-        process = subprocess.Popen([*command, *(f"--region={region}" for region in regions)], stdout=sys.stderr)
+        process = subprocess.Popen(command, stdout=sys.stderr)
         _, status, usage = os.wait4(process.pid, 0)
         elapsed = time.perf_counter() - start
     if status:
@@ -124,7 +112,7 @@ def measure(run: Path, video: Path, regions: tuple[str, ...], minutes: int) -> d
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--cases", nargs="+", choices=list(CASES), default=list(CASES))
+    parser.add_argument("--cases", nargs="+", choices=list(ENCODINGS), default=list(ENCODINGS))
     parser.add_argument("--minutes", type=int, default=5, help="duration of each recording")
     parser.add_argument("--folder", type=Path, help="an existing folder in which to keep the videos and the model")
     options = parser.parse_args()
@@ -134,9 +122,8 @@ def main() -> None:
         folder = options.folder or Path(temporary)
         run = fit_model(folder / "training")
         for name in options.cases:
-            encoding, regions = CASES[name]
-            video = make_recording(folder, encoding, ENCODINGS[encoding], 1080, 60 * options.minutes)
-            results[name] = measure(run, video, regions, options.minutes)
+            video = make_recording(folder, name, ENCODINGS[name], 1080, 60 * options.minutes)
+            results[name] = measure(run, video, options.minutes)
             log(f"{name}: {results[name]}")
 
     first = results[options.cases[0]]

@@ -31,8 +31,6 @@ if TYPE_CHECKING:
     from flowdistill.inference.prediction import Prediction
     from flowdistill.inference.predictor import Predictor
     from flowdistill.runs.spec import HeadOptions
-    from flowdistill.temporal.observation import Observation
-    from flowdistill.temporal.regions import Region
     from flowdistill.workflow.target_results import load_target_results
     from pipeline_lib.objectives.distillation_loss import DistillationLoss
     from pipeline_lib.objectives.modist.contrastive_loss import MoDistLoss
@@ -54,10 +52,8 @@ __all__ = [
     "FrozenEncoder",
     "HeadOptions",
     "MoDistLoss",
-    "Observation",
     "Prediction",
     "Predictor",
-    "Region",
     "RunFeatures",
     "UserError",
     "Video",
@@ -84,10 +80,8 @@ _MODULES = {
     "FrozenEncoder": "flowdistill.encoders.base",
     "HeadOptions": "flowdistill.runs.spec",
     "MoDistLoss": "pipeline_lib.objectives.modist.contrastive_loss",
-    "Observation": "flowdistill.temporal.observation",
     "Prediction": "flowdistill.inference.prediction",
     "Predictor": "flowdistill.inference.predictor",
-    "Region": "flowdistill.temporal.regions",
     "RunFeatures": "flowdistill.api.run_features",
     "UserError": "pipeline_lib.utils.errors",
     "Video": "pipeline_lib.plugins",

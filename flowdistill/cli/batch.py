@@ -100,10 +100,10 @@ def expand_clips(patterns: Iterable[str]) -> dict[Clip, str]:
     return clips
 
 
-def refuse_segments(clips: Iterable[Clip], command: str, remedy: str = "") -> None:
+def refuse_segments(clips: Iterable[Clip], command: str) -> None:
     """Raise ``UserError`` if a command that takes only whole videos was given a table with times."""
     if any(isinstance(clip, Segment) for clip in clips):
-        raise UserError(f"{command} does not take a table with `start` and `end`. Pass the video files{remedy}.")
+        raise UserError(f"{command} does not take a table with `start` and `end`. Pass the video files.")
 
 
 def to_result(video: str, prediction: Prediction, top: int | None) -> BatchRecord:
@@ -119,7 +119,6 @@ def to_result(video: str, prediction: Prediction, top: int | None) -> BatchRecor
         video=video,
         second=prediction.second and round(prediction.second, 3),
         time=prediction.time.isoformat(timespec="milliseconds") if prediction.time else None,
-        region=prediction.region or None,
         problem="missing" if prediction.missing else None,
         classes=[RankedClass(label=label, probability=round(value, 6)) for label, value in ranked],
         unfamiliar=prediction.unfamiliar,
@@ -384,7 +383,7 @@ def _format_result(result: BatchRecord) -> str:
     mark = " (unfamiliar)" if result.unfamiliar else ""
     if result.second is not None:
         labels = ", ".join(map(" ".join, rows))
-        return "  ".join(filter(None, [result.time, f"{result.second:8.2f} s", result.region, labels + mark]))
+        return "  ".join(filter(None, [result.time, f"{result.second:8.2f} s", labels + mark]))
     if result.warning:
         mark += f" ({result.warning})"
     return f"{result.name}{mark}\n{text_table(['label', 'probability'], rows)}\n"

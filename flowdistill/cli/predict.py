@@ -5,26 +5,20 @@ import shutil
 import sys
 from collections import Counter
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, Literal, TextIO
+from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 from typer import Argument, Option
 
 from flowdistill.cli import common
-from flowdistill.cli.results import print_warnings
-from flowdistill.temporal.observation import Observation, group_by_trial, whole_videos
-from flowdistill.temporal.regions import Region, Regions, parse_regions, read_regions, regions_for
-from pipeline_lib.utils.errors import UserError
+from pipeline_lib.utils.errors import UserError, first_few
 from pipeline_lib.utils.storage import as_path
 
 if TYPE_CHECKING:
     from flowdistill.inference.predictor import Predictor
     from flowdistill.inference.timeline_files import Writer
-    from flowdistill.labels.paths import VideoIndex
-    from flowdistill.runs.options import FitOptions
-    from flowdistill.study.sheet import Sheet
     from flowdistill.temporal.timeline import Timeline
 
 _model_option = partial(Option, rich_help_panel="Pretrained models and experiments")
@@ -33,48 +27,9 @@ _stream_option = partial(Option, rich_help_panel="Streams")
 _window_option = partial(Option, rich_help_panel="Sliding windows (streams and timelines)")
 _timeline_option = partial(Option, rich_help_panel="Long recordings (with --timeline)")
 
-_NO_REGIONS = "{} has no regions, so its whole frame is scored. Define regions with --region."
-
 Profile = Annotated[
     Path | None, Option(help="Run as Snakemake jobs with this profile: slurm, default (this machine), or a folder.")
 ]
-
-
-@dataclass(kw_only=True)
-class TimelineOptions:
-    """Options that apply only with ``--timeline``."""
-
-    sheet: Annotated[
-        str | None,
-        _timeline_option(
-            metavar="CSV",
-            help="A study sheet with the files, start, end, subject and treatment of each trial. If you give no "
-            "videos, all of its rows are scored. Pass `none` to score whole videos.",
-            show_default="the run's",
-        ),
-    ] = None
-    probabilities: Annotated[
-        Path | None, _timeline_option(help="Write the class probabilities of every frame to this CSV file.")
-    ] = None
-    summary: Annotated[
-        Path | None,
-        _timeline_option(
-            help="Write the bout count, duration and latency of each class to this CSV file, together with the "
-            "model's held-out error."
-        ),
-    ] = None
-    bin_seconds: Annotated[
-        float | None, _timeline_option("--bin", min=1, help="Divide the summary into time bins of this many seconds.")
-    ] = None
-    threshold: Annotated[
-        float | None,
-        _timeline_option(
-            min=0.001,
-            max=0.999,
-            help="The minimum probability of an event. Lower values find more events and more false alarms.",
-            show_default="0.5",
-        ),
-    ] = None
 
 
 def predict(
@@ -143,12 +98,16 @@ def predict(
     timeline: Annotated[
         bool, _timeline_option("--timeline", help="Locate the actions in untrimmed videos of any length.")
     ] = False,
-    region: Annotated[
-        list[str] | None,
+    probabilities: Annotated[
+        Path | None, _timeline_option(help="Write the class probabilities of every frame to this CSV file.")
+    ] = None,
+    threshold: Annotated[
+        float | None,
         _timeline_option(
-            help="Score one arena separately. Give NAME=LEFT,TOP,WIDTH,HEIGHT in pixels, a CSV file of regions, or "
-            "`none` for the whole frame. Can be repeated, and also applies to streams.",
-            show_default="the run's",
+            min=0.001,
+            max=0.999,
+            help="The minimum probability of an event. Lower values find more events and more false alarms.",
+            show_default="0.5",
         ),
     ] = None,
     reconnect: Annotated[
@@ -160,35 +119,34 @@ def predict(
         common.output_option(
             "Write the predictions to a .csv, .parquet or .json file. If the command is interrupted, run it again to "
             "resume. A stream is appended to a .csv file, and --boxes writes an .mp4 file. With --timeline, the option "
-            "can be repeated, and the formats are .csv, .boris, .vtt, .html and .mp4."
+            "can be repeated, and the formats are .csv, .vtt, .html and .mp4."
         ),
     ] = None,
     profile: Profile = None,
     as_json: common.AsJson = False,
     *,
-    timeline_options: TimelineOptions,
     options: common.ModelOptions,
 ) -> int:
     """Classify videos or a stream, or detect actions, with trained or pretrained models.
 
     Classify clips: `flowdistill predict run clips -o labels.csv`
 
-    Count bouts: `flowdistill predict run recordings --timeline --summary bouts.csv`
+    Find events: `flowdistill predict run recordings --timeline -o events.csv`
 
     Watch a camera: `flowdistill predict run rtsp://host/live -o log.csv`
     """
     from flowdistill.cli import batch
-    from flowdistill.inference.video import is_camera, without_secrets
+    from flowdistill.inference.video import is_camera
 
     outputs = outputs or []
     models = [*(experiment or ()), *(weights or ())]
     if not models:
         run, *videos = videos
-        _check_run(run, videos, options.root, timeline_options)
+        _check_run(run, videos, options.root)
         models = [run]
     common.reject_options("a single model", average=len(models) == 1 and average)
     _check_positive(every=every, window=window)
-    _protect_inputs(models, videos, [*outputs, timeline_options.probabilities, timeline_options.summary])
+    _protect_inputs(models, videos, [*outputs, probabilities])
     num_clips = common.parse_clips(clips) if clips else None
     load = partial(batch.load_average, models, average or "scores", options)
 
@@ -196,8 +154,6 @@ def predict(
     is_stream = has_camera or common.STDIN in videos
     timeline |= bool(window or every) and not is_stream and not boxes
     common.reject_options("files and pipes", reconnect=not has_camera and reconnect is not None)
-    common.reject_options("video files without --timeline", region=not (timeline or is_stream) and region)
-    regions = _choose_regions(region, Path(models[0])) if timeline or is_stream else {}
 
     if timeline:
         common.reject_options(
@@ -206,16 +162,10 @@ def predict(
         if is_stream:
             raise UserError("--timeline needs video files. To get live predictions for a stream, omit --timeline.")
         settings = {"window": window, "every": every, "num_clips": num_clips, "num_crops": crops}
-        return _write_timelines(load(), Path(models[0]), videos, regions, outputs, timeline_options, settings)
+        return _write_timelines(load(), videos, outputs, probabilities, threshold, settings)
 
-    common.reject_options(
-        "predictions without --timeline",
-        sheet=timeline_options.sheet,
-        summary=timeline_options.summary,
-        bin=timeline_options.bin_seconds,
-        threshold=timeline_options.threshold,
-    )
-    if timeline_options.probabilities or len(outputs) > 1:
+    common.reject_options("predictions without --timeline", threshold=threshold)
+    if probabilities or len(outputs) > 1:
         raise UserError("--probabilities and a second --output need --timeline.")
     output = outputs[0] if outputs else None
     if output:
@@ -244,7 +194,6 @@ def predict(
             window=window,
             num_clips=num_clips,
             num_crops=crops,
-            regions=_regions_of(regions, without_secrets(videos[0])),
             reconnect=math.inf if reconnect is None else reconnect,
         )
 
@@ -264,59 +213,16 @@ def _check_positive(**options: float | None) -> None:
             raise UserError(f"--{name} {value:g}: expected a positive number.")
 
 
-def _run_videos(run: Path, options: "FitOptions") -> "VideoIndex":
-    """Index the videos of a run, so that the paths in its sheet and its regions are read as ``fit`` reads them."""
-    from flowdistill.api.runs import load_extension
-    from flowdistill.labels.paths import VideoIndex
-
-    source = as_path(options.videos or options.labels)
-    folder = source if source.is_dir() else source.parent
-    files = [Path(file) for file in (options.labels, options.sheet) if file and options.videos]
-    bases = [file.parent.as_posix() for file in files if file.is_file()]
-    moved = load_extension().whereabouts(run.absolute(), options).moved
-    return VideoIndex([str(folder)], options.videos is not None, bases, moved) if folder.is_dir() else VideoIndex([])
-
-
-def _choose_regions(arguments: list[str] | None, run: Path) -> Regions:
-    """Return the regions given with ``--region``, falling back to those that ``fit`` reads for the run."""
-    from flowdistill.runs.layout import RunLayout
-    from flowdistill.runs.options import read_options
-
-    if arguments:
-        return {} if arguments == ["none"] else parse_regions(arguments)
-
-    options = read_options(run)
-    path = RunLayout(run).regions()
-    if options and options.regions:
-        path = Path(options.regions)
-        if not path.is_file():
-            raise UserError(f"The run's regions {path} are missing. Give them with --region, or pass `--region none`.")
-
-    regions = read_regions(path) if path.is_file() else {}
-    if options and any(regions):
-        regions |= _run_videos(run, options).relocate_regions(regions)
-    return regions
-
-
-def _regions_of(regions: Regions, video: str) -> list[Region]:
-    """Return the regions of a video, and warn if regions are defined only for other videos."""
-    matches = regions_for(regions, video)
-    if regions and not matches:
-        print(_NO_REGIONS.format(video), file=sys.stderr)
-    return matches
-
-
-def _check_run(run: str, videos: list[str], root: Path, timeline_options: TimelineOptions) -> None:
+def _check_run(run: str, videos: list[str], root: Path) -> None:
     from flowdistill.inference.export import ENSEMBLE_FILE
     from flowdistill.runs.layout import FUSION
     from pipeline_lib.artifacts.layout import Layout
     from pipeline_lib.datasets.matching import VIDEO_SUFFIXES
 
-    has_videos = videos or timeline_options.sheet not in (None, "none")
-    if not has_videos or Path(run).suffix.lower() in VIDEO_SUFFIXES:
+    if not videos or Path(run).suffix.lower() in VIDEO_SUFFIXES:
         raise UserError(
             "Give a model followed by video files, folders or a stream, as in `predict MODEL VIDEO`. You can also "
-            "select the model with --experiment or --weights, and the videos of a timeline with --sheet."
+            "select the model with --experiment or --weights."
         )
 
     # An experiment takes precedence over a folder of the same name.
@@ -409,110 +315,45 @@ def infer_shard(shard: str, log: Path, threads: Annotated[int, Option()]) -> Non
     run_shard(shard, log, threads)
 
 
-def _write_summary(
-    predictor: "Predictor", bin_seconds: float | None, file: TextIO, timelines: Sequence["Timeline"], _: Path
-) -> None:
-    """Write the table of bouts with the model's held-out errors, and warn about values that may be wrong."""
-    from flowdistill.study.measures.export import csv_text
-    from flowdistill.study.measures.results import StudyResults
-
-    results = StudyResults.from_timelines(timelines, predictor)
-    file.write(csv_text(results.table(bin_seconds=bin_seconds)))
-    print_warnings(results)
-
-
 def _timeline_writers(
-    predictor: "Predictor",
-    outputs: Sequence[Path],
-    timeline_options: TimelineOptions,
-    observations: Sequence[Observation],
+    outputs: Sequence[Path], probabilities: Path | None, videos: Sequence[str]
 ) -> list[tuple[Path, "Writer | None"]]:
     """Validate the files to write, and pair each with its writer, or with None if its suffix selects the format."""
     from flowdistill.inference import timeline_files as files
 
     writers: list[tuple[Path, Writer | None]] = [(path, None) for path in outputs]
-    if timeline_options.probabilities:
-        writers.append((timeline_options.probabilities, files.write_probabilities))
-    if timeline_options.summary:
-        writers.append((timeline_options.summary, partial(_write_summary, predictor, timeline_options.bin_seconds)))
-    elif timeline_options.bin_seconds:
-        raise UserError("--bin sets the time bins of the summary, so it needs --summary.")
+    if probabilities:
+        writers.append((probabilities, files.write_probabilities))
 
-    videos = {file for observation in observations for file in observation.files}
-    inputs = [Path(file) for file in (*videos, timeline_options.sheet) if file]
     for path, writer in writers:
-        common.check_output(path, (".csv",) if writer else files.SUFFIXES, inputs=inputs)
-        if path.suffix == ".vtt" and len(videos) > 1:
+        common.check_output(path, (".csv",) if writer else files.SUFFIXES, inputs=map(Path, videos))
+        if path.suffix in (".vtt", ".mp4") and len(videos) > 1:
             raise UserError(f"{path} can hold only one video, but several were given.")
-        if path.suffix == ".mp4" and len(group_by_trial(observations)) > 1:
-            raise UserError(f"{path} can hold only one video or trial, but several were given.")
     if len({path.resolve() for path, _ in writers}) < len(writers):
-        raise UserError("--output, --probabilities and --summary must all be different files.")
+        raise UserError("--output and --probabilities must all be different files.")
     return writers
 
 
-def _choose_sheet(run: Path, option: str | None, videos: Sequence[str]) -> "Sheet | str | None":
-    """Return the sheet given with ``--sheet``, or else the rows of the run's sheet that describe any of the videos."""
-    from flowdistill.runs.layout import RunLayout
-    from flowdistill.runs.options import read_options
+def _warn_of_short_videos(window: float, timelines: Sequence["Timeline"]) -> None:
+    """Point out videos that are shorter than the context of an event model with windows of this many seconds."""
+    from flowdistill.frames.views import CONTEXT_BEFORE, STEPS_PER_WINDOW
 
-    if option == "none":
-        return None
-
-    options = read_options(run)
-    path = Path(options.sheet) if options and options.sheet else RunLayout(run).sheet()
-    if option and (not path.is_file() or Path(option).resolve() != path.resolve()):
-        return option
-    if not path.is_file():
-        if options and options.sheet:
-            print(f"The run's sheet {path} is missing, so whole videos are scored.", file=sys.stderr)
-        return None
-
-    from flowdistill.study.sheet import read_sheet, rows_about
-
-    sheet = read_sheet(path)
-    if not options or not sheet.rows:
-        return sheet
-
-    study = _run_videos(run, options)
-    return replace(sheet, relocation=study.relocation) if option else rows_about(sheet, videos, study)
-
-
-def _choose_observations(run: Path, option: str | None, videos: Sequence[str], regions: Regions) -> list[Observation]:
-    """Return the observations of the videos according to ``--sheet``, or else according to the run's sheet."""
-    sheet = _choose_sheet(run, option, videos)
-    if sheet is None:
-        observations = whole_videos(videos, regions)
-    else:
-        from flowdistill.study.sheet import read_observations
-
-        observations = read_observations(sheet, videos, regions)
-    if not observations:
-        raise UserError(f"The sheet {option} has no rows. Add one row per trial (docs/sheet.md).")
-
-    for observation in observations:
-        if regions and not observation.region:
-            print(_NO_REGIONS.format(observation.name), file=sys.stderr)
-    return observations
-
-
-def _print_length_hints(predictor: "Predictor", timelines: Sequence["Timeline"]) -> None:
-    """Point out videos that look like pieces of one recording, or that are too short for a model of events."""
-    from flowdistill.labels.hints import context_hints, pieces_hints
-
-    if predictor.finds_events:
-        seconds = {one.video: one.seconds for one in timelines if one.observation and one.observation.is_whole_file}
-        for hint in pieces_hints(seconds) + context_hints(seconds, predictor.config.window):
-            print(hint, file=sys.stderr)
+    context = CONTEXT_BEFORE * window / STEPS_PER_WINDOW
+    names = [Path(timeline.video).name for timeline in timelines if timeline.seconds < context]
+    if names:
+        print(
+            f"Some videos are shorter than the {context:g} s of context that the model uses, so events may be missed: "
+            f"{first_few(names, 3)}.",
+            file=sys.stderr,
+        )
 
 
 def _write_timelines(
     predictor: "Predictor",
-    run: Path,
     patterns: Sequence[str],
-    regions: Regions,
     outputs: Sequence[Path],
-    timeline_options: TimelineOptions,
+    probabilities: Path | None,
+    threshold: float | None,
     settings: dict[str, Any],
 ) -> int:
     """Predict a timeline for each video, and write all of them to each output. Return 1 if a video failed."""
@@ -523,35 +364,35 @@ def _write_timelines(
     predictor.check_classifier(settings["num_clips"], settings["num_crops"])
     predictor.check_windows(settings["window"], settings["every"])
     problems = expand_clips(patterns)
-    refuse_segments(problems, "--timeline", ", or list trials with --sheet")
+    refuse_segments(problems, "--timeline")
     videos = [str(video) for video, problem in problems.items() if not problem]
     for pattern in filter(problems.get, problems):
         print(f"{pattern}: {problems[pattern]}.", file=sys.stderr)
-    if patterns and not videos:
+    if not videos:
         return 1
 
-    observations = _choose_observations(run, timeline_options.sheet, videos, regions)
-    writers = _timeline_writers(predictor, outputs, timeline_options, observations)
+    writers = _timeline_writers(outputs, probabilities, videos)
     if not predictor.finds_events:
-        common.reject_options("a model of trimmed clips", threshold=timeline_options.threshold)
+        common.reject_options("a model of trimmed clips", threshold=threshold)
 
     # Scored windows are cached until the outputs are written, so that an interrupted command can resume.
     cache = writers[0][0].with_name(f".{writers[0][0].name}.part") if writers else None
     timelines = []
     warnings = WarningSummary()
     has_failed = any(problems.values())
-    for trial in group_by_trial(observations):
-        video = trial[0].name
+    for video in videos:
         try:
-            for timeline in predictor.timelines(trial, **settings, cache=cache, warn=False):
-                warnings.add(timeline.name, timeline.warning)
-                timelines.append(replace(timeline, threshold=timeline_options.threshold or timeline.threshold))
+            timeline = predictor.timeline(video, **settings, cache=cache, warn=False)
         except UserError as error:
             has_failed = True
             print(error if Path(video).name in str(error) else f"{video}: {error}", file=sys.stderr, flush=True)
+            continue
+        warnings.add(video, timeline.warning)
+        timelines.append(replace(timeline, threshold=threshold or timeline.threshold))
 
     warnings.print()
-    _print_length_hints(predictor, timelines)
+    if predictor.finds_events:
+        _warn_of_short_videos(predictor.config.window, timelines)
     if not writers:
         files.write_events(sys.stdout, timelines, Path())
     elif timelines:

@@ -40,6 +40,11 @@ def observed_footage(observation: Observation, seconds: float = 0.0) -> Footage:
     )
 
 
+def recording_footage(file: str, seconds: float = 0.0) -> Footage:
+    """Identify the footage of a whole video by its content."""
+    return Footage(contents=(content_digest(file),), files=(file,), seconds=seconds)
+
+
 def clip_footage(entry: Mapping[str, Any]) -> Footage:
     """Identify the footage of a clip, given its entry in a shard list."""
     is_sampled = entry["digest"].startswith("sampled-")
@@ -63,7 +68,7 @@ def find_features(layout: RunLayout, footage: Footage, encoders: Mapping[str, En
 
     Args:
         layout: The layout of the run folder.
-        footage: The content hashes, region and time range of the video.
+        footage: The content hash and time range of the video.
         encoders: The encoders, by name.
 
     Returns:

@@ -11,7 +11,7 @@ import numpy as np
 from flowdistill.fitting.evaluation import FitEvaluation
 from flowdistill.fitting.extension import Measures
 from flowdistill.fitting.report import page_context
-from flowdistill.inference.timeline_files import ethogram
+from flowdistill.inference.timeline_files import render_events
 from flowdistill.temporal.segmentation import (
     OVERLAPS,
     Matches,
@@ -202,7 +202,7 @@ def timelines_report(
     for index in sorted(shown, key=order.index):
         one = comparisons[index]
         rank = f"{shown[index]}: " if len(order) > 1 else ""
-        ethograms[f"{rank}{one.id}, F1@0.5 {100 * scores[index]:.1f}"] = ethogram(one.predicted, one.truth)
+        ethograms[f"{rank}{one.id}, F1@0.5 {100 * scores[index]:.1f}"] = render_events(one.predicted, one.truth)
 
     agreement = study.agreement()
     plot = None

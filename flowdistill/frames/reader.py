@@ -1,4 +1,4 @@
-"""Read a file or a stream by its timestamps, crop and scale its frames, and find the time without a new image.
+"""Read a file or a stream by its timestamps, scale its frames, and find the time without a new image.
 
 This file needs only PyAV, NumPy, OpenCV, ``timing.py`` and ``frame_filters.py``, because an export ships it.
 """
@@ -16,7 +16,7 @@ import av
 import cv2
 import numpy as np
 
-from pipeline_lib.video.frame_filters import Box, Display, Planes, deinterlaced, to_planes
+from pipeline_lib.video.frame_filters import Display, Planes, deinterlaced, to_planes
 from pipeline_lib.video.timing import (
     NEAREST,
     FrameRate,
@@ -342,7 +342,7 @@ def missing_fraction(spans: Sequence[tuple[float, float]], times: np.ndarray, wi
 
 
 class Reader:
-    """Turns decoded frames into evenly spaced, upright crops. It can be read once.
+    """Turns decoded frames into evenly spaced, upright frames. It can be read once.
 
     Args:
         frames: The frames in the order of their times.
@@ -356,7 +356,7 @@ class Reader:
         timing: As passed in.
         size: Width and height as a player shows them.
         frames: The deinterlaced frames that have not been read yet, with their times.
-        missing: For each box of ``planes``, the ``MissingTime.spans`` so far, in seconds since the first frame.
+        missing: The ``MissingTime.spans`` that ``planes`` has found so far, in seconds since the first frame.
 
     Raises:
         VideoError: If there is no frame.
@@ -375,7 +375,7 @@ class Reader:
             raise VideoError("undecodable: no frame decodes")
         assert timing.fps is not None
         self.fps = timing.min_fps or timing.fps
-        self.missing: list[list[tuple[float, float]]] = []
+        self.missing: list[tuple[float, float]] = []
         self.timing = timing
         self._period = 1 / timing.fps
         self._duration = duration
@@ -426,28 +426,22 @@ class Reader:
         yield frame, start, self._duration if self._duration > end + MIN_GAP_SECONDS else end
 
     def planes(
-        self,
-        fps: float,
-        short_side: int,
-        boxes: Sequence[Box | None] = (None,),
-        square: bool = False,
-        normalize_contrast: bool = False,
-    ) -> Generator[tuple[Planes, ...], None, None]:
-        """Yield the crops of the frame that is shown at ``i / fps`` seconds. The last frame before a gap fills it.
+        self, fps: float, short_side: int, square: bool = False, normalize_contrast: bool = False
+    ) -> Generator[Planes, None, None]:
+        """Yield the frame that is shown at ``i / fps`` seconds. The last frame before a gap fills it.
 
         Args:
             fps: Frames to yield per second.
-            short_side: Larger crops are downscaled to this short side, in pixels.
-            boxes: What to crop. None is the whole frame.
+            short_side: Larger frames are downscaled to this short side, in pixels.
             square: Whether to resize to exactly ``short_side`` × ``short_side`` instead.
             normalize_contrast: Whether to stretch the levels to the full range.
 
         Raises:
-            VideoError: If a box lies outside the frame, or the timestamps pause for more than a day.
+            VideoError: If the timestamps pause for more than a day.
         """
-        converters = [self._display.converter(box, short_side, square, normalize_contrast) for box in boxes]
-        detectors = [MissingTime(min(fps, self.fps)) for _ in boxes]
-        self.missing = [detector.spans for detector in detectors]
+        convert = self._display.converter(short_side, square, normalize_contrast)
+        detector = MissingTime(min(fps, self.fps))
+        self.missing = detector.spans
 
         count = 0
         for frame, start, end in self._shown():
@@ -455,15 +449,13 @@ class Reader:
                 raise VideoError(f"clock gap: no frame comes for {end - start:.0f} s after {start:.0f} s")
             num_copies = math.ceil((end - NEAREST * self._period) * fps) - count
             if num_copies > 0:
-                crops = tuple(to_planes(convert(frame)) for convert in converters)
-                for detector, (luma, _, _) in zip(detectors, crops, strict=True):
-                    detector.add_frame(start, luma)
+                planes = to_planes(convert(frame))
+                detector.add_frame(start, planes[0])
             if end - start > max(MIN_GAP_SECONDS, MIN_GAP_FRAMES / self.fps):
-                for detector in detectors:
-                    detector.add_gap(start + self._period, end)
+                detector.add_gap(start + self._period, end)
             for _ in range(num_copies):
                 count += 1
-                yield crops
+                yield planes
 
 
 def open_video(path: str) -> Reader:

@@ -151,7 +151,7 @@ def _dot(first: complex, second: complex) -> float:
 class _Scene:
     """An estimate of the empty scene, with the objects and edges in it.
 
-    Distances to these move with the camera, so unlike coordinates they are not affected by a shift between trials.
+    Distances to these move with the camera, so unlike coordinates they are not affected by a shift between recordings.
     """
 
     def __init__(self, image: np.ndarray) -> None:

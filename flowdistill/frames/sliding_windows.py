@@ -2,8 +2,7 @@
 
 import itertools
 import logging
-from collections import deque
-from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Generator, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager
 from dataclasses import replace
@@ -15,26 +14,22 @@ import av
 import numpy as np
 
 from flowdistill.frames.in_memory import local_video, probe_video
-from flowdistill.frames.reader import FramePredicate, Reader, TimedFrame, is_sampled, packet_timing, to_rgb
+from flowdistill.frames.reader import Reader, is_sampled, packet_timing, to_rgb
 from flowdistill.frames.repeats import fill_repeats
 from flowdistill.frames.views import PAIR_SECONDS, STEPS_PER_WINDOW, View, sampling_fps, sliding_views
 from pipeline_lib.artifacts.progress import Progress
 from pipeline_lib.config.data import FrameFormat
 from pipeline_lib.utils.errors import UserError, first_few
 from pipeline_lib.video.decode import DecodingOptions, decode_video
-from pipeline_lib.video.frame_filters import Box
 from pipeline_lib.video.probe import READING_OPTIONS
 from pipeline_lib.video.timing import main_stream
 
 logger = logging.getLogger(__name__)
 
 T = TypeVar("T")
-U = TypeVar("U")
 
 # The decoder waits for the models, so it gets the longest timeout that poll() accepts.
 _MAX_SECONDS = 2e6
-# A seek goes by decoding order, in which frames come a little earlier than they are shown.
-_SEEK_MARGIN_SECONDS = 2.0
 _PREFETCH_BATCH_SIZE = 32
 _MAX_DECODER_THREADS = 16
 
@@ -55,12 +50,11 @@ class VideoReader:
     Args:
         path: The file.
         num_threads: The number of cores to use. With more than one, frames are decoded ahead in the background.
-        boxes: The regions to crop. None is the whole frame.
 
     Attributes:
         size: Width and height as a player shows them.
-        missing_by_region: For each box, the (start, end) on the player's clock in which the camera delivered no new
-            image. It is set once ``crops`` or ``frames`` has ended.
+        missing: The (start, end) on the player's clock in which the camera delivered no new image. It is set once
+            ``frames`` has ended.
         fps: The frame rate. If it varies, the rate that the video sustains.
         start: The time of the first frame in a player, in seconds. It is above 0 if the sound starts earlier.
         duration: Seconds from the first frame to the end: as the header states them, and after reading as they are.
@@ -69,10 +63,9 @@ class VideoReader:
         UserError: If the file is no usable video.
     """
 
-    def __init__(self, path: Path, num_threads: int, boxes: Sequence[Box | None] = (None,)) -> None:
+    def __init__(self, path: Path, num_threads: int) -> None:
         self.path = path
-        self.boxes = boxes
-        self.missing_by_region: list[list[tuple[float, float]]] = [[] for _ in boxes]
+        self.missing: list[tuple[float, float]] = []
         self._num_threads = num_threads
         self._probe = probe_video(path, decode=False)
         with self._track() as (container, track):
@@ -86,17 +79,10 @@ class VideoReader:
             logger.warning(f"{path} has a variable frame rate. Frames are counted at a constant {self.fps:.5g} fps.")
 
     @property
-    def missing(self) -> list[tuple[float, float]]:
-        """The missing time of the first box."""
-        return self.missing_by_region[0]
-
-    @property
-    def timings(self) -> list[Timing]:
-        """The timing of each box, which is final once the video has been read."""
-        return [
-            Timing(self.fps, self.start, self.duration, missing, aspect_ratio(box, self.size))
-            for box, missing in zip(self.boxes, self.missing_by_region, strict=True)
-        ]
+    def timing(self) -> Timing:
+        """The timing of the video, which is final once it has been read."""
+        width, height = self.size
+        return Timing(self.fps, self.start, self.duration, self.missing, width / height)
 
     @contextmanager
     def _track(self) -> Iterator[tuple[Any, Any]]:
@@ -116,31 +102,6 @@ class VideoReader:
         except av.FFmpegError as error:
             raise UserError(f"{self.path}: undecodable: {error.strerror}.") from None
 
-    def timed_frames(self, start: float, is_needed: FramePredicate) -> Iterator[TimedFrame]:
-        """Yield decoded frames with their seconds since the first frame, beginning at or before ``start``."""
-        with self._track() as (container, track):
-            origin = None
-            # Other containers have no index, or timestamps that may restart, so they are decoded from the beginning.
-            # Deinterlacing replaces the timestamps that tell where a seek has landed.
-            can_seek = container.format.name.startswith(("mov", "matroska")) and not self._probe.interlaced
-            if can_seek and start > _SEEK_MARGIN_SECONDS:
-                origin = next(container.decode(track)).time
-                container.seek(int((origin + start - _SEEK_MARGIN_SECONDS) / track.time_base), stream=track)
-
-            skipped: float | None = None
-            reader = Reader.of_track(
-                container, track, self._timing, is_needed=lambda second: skipped is None or is_needed(skipped + second)
-            )
-            for second, frame in reader.frames:
-                if skipped is None:
-                    skipped = 0.0 if origin is None else frame.time - origin
-                yield skipped + second, frame
-
-    @contextmanager
-    def _open_reader(self, is_needed: FramePredicate) -> Iterator[Reader]:
-        with self._track() as (container, track):
-            yield Reader.of_track(container, track, self._timing, self._probe.unused_bits, is_needed)
-
     @contextmanager
     def open(self, fps: float | None = None) -> Iterator[Reader]:
         """Yield a reader at the first frame, and keep the missing time that it finds.
@@ -150,13 +111,11 @@ class VideoReader:
         """
         source_fps = self._timing.fps or self.fps
         is_needed = partial(is_sampled, source_fps=source_fps, fps=fps or source_fps)
-        with self._open_reader(is_needed) as reader:
+        with self._track() as (container, track):
+            reader = Reader.of_track(container, track, self._timing, self._probe.unused_bits, is_needed)
             yield reader
 
-        self.missing_by_region = []
-        for spans in reader.missing:
-            shifted = [(round(self.start + start, 3), round(self.start + end, 3)) for start, end in spans]
-            self.missing_by_region.append(shifted)
+        self.missing = [(round(self.start + start, 3), round(self.start + end, 3)) for start, end in reader.missing]
 
     def _options(self, frame_format: FrameFormat) -> DecodingOptions:
         return DecodingOptions.of(self._probe.to_json(), frame_format, num_threads=self._num_threads)
@@ -196,23 +155,19 @@ class VideoReader:
         if abs(count - fps * self.duration) >= 1:
             self.duration = count / fps
 
-    def crops(self, fps: float, frame_format: FrameFormat) -> Generator[tuple[np.ndarray, ...], None, None]:
-        """Yield one uint8 RGB frame (H, W, 3) per box at ``fps``, from one decoding. Boxes are cropped, then scaled."""
+    def frames(self, fps: float, frame_format: FrameFormat) -> Generator[np.ndarray, None, None]:
+        """Yield uint8 RGB frames (H, W, 3) at ``fps``, scaled as ``frame_format`` specifies."""
         count = 0
         with self.open(fps) as reader:
             scaling = frame_format.model_dump(include={"short_side", "square", "normalize_contrast"})
-            planes = reader.planes(fps, boxes=self.boxes, **scaling)
+            decoded = reader.planes(fps, **scaling)
             # The background thread has to stop before the file is closed.
-            with closing(_prefetch(planes) if self._num_threads > 1 else planes) as source:
-                for crops in source:
+            with closing(_prefetch(decoded) if self._num_threads > 1 else decoded) as source:
+                for planes in source:
                     count += 1
-                    yield tuple(map(to_rgb, crops))
+                    yield to_rgb(planes)
 
         self._set_duration(count, fps)
-
-    def frames(self, fps: float, frame_format: FrameFormat) -> Iterator[np.ndarray]:
-        """Yield the ``crops`` of the first box."""
-        return (crops[0] for crops in self.crops(fps, frame_format))
 
 
 def _prefetch(items: Iterator[T]) -> Generator[T, None, None]:
@@ -224,49 +179,12 @@ def _prefetch(items: Iterator[T]) -> Generator[T, None, None]:
             yield from batch
 
 
-def aspect_ratio(box: Box | None, size: tuple[int, int]) -> float:
-    """Return the width of a box divided by its height. None is the whole frame, whose width and height are ``size``."""
-    width, height = box[2:] if box else size
-    return width / height
-
-
 def describe_missing(spans: Sequence[tuple[float, float]]) -> str:
     """Describe spans of missing time in one sentence."""
     total = sum(end - start for start, end in spans)
     listed = ", ".join(f"{start:.1f} to {end:.1f} s" for start, end in spans[:3])
     more = f" and {len(spans) - 3} more" if len(spans) > 3 else ""
     return f"{total:.1f} s have no new image ({listed}{more}), and are left out as missing time."
-
-
-def per_region(
-    transform: Callable[[Iterator[T]], Iterable[U]], items: Iterable[Sequence[T]], num_regions: int
-) -> Iterator[tuple[U, ...]]:
-    """Run a stateful transform along each region in lockstep, so that one pass over a video serves all.
-
-    Args:
-        transform: Maps the values of one region to its outputs.
-        items: One value per region for each moment.
-        num_regions: The length of an item.
-
-    Examples:
-        >>> list(per_region(itertools.accumulate, [(1, 10), (2, 20)], 2))
-        [(1, 10), (3, 30)]
-    """
-    source = iter(items)
-    # itertools.tee would keep dozens of frames alive.
-    queues = [deque[T]() for _ in range(num_regions)]
-
-    def values(pending: deque[T]) -> Iterator[T]:
-        while True:
-            if not pending:
-                item = next(source, None)
-                if item is None:
-                    return
-                for queue, value in zip(queues, item, strict=True):
-                    queue.append(value)
-            yield pending.popleft()
-
-    return zip(*(transform(values(queue)) for queue in queues), strict=True)
 
 
 def _warn_of_slow_spans(video: VideoReader, spans: Sequence[tuple[float, float]]) -> None:
@@ -285,8 +203,8 @@ def read_windows(
     views: Mapping[str, View],
     first: int = 0,
     model_fps: float | None = None,
-) -> Iterator[tuple[dict[str, np.ndarray], ...]]:
-    """Yield the ``sliding_views`` of each box of a recording, and report the progress.
+) -> Iterator[dict[str, np.ndarray]]:
+    """Yield the ``sliding_views`` of a recording, and report the progress.
 
     Args:
         video: The recording.
@@ -302,13 +220,9 @@ def read_windows(
     if video.fps < 0.5 / PAIR_SECONDS:
         logger.warning(f"{video.path} has only {video.fps:.3g} fps, so its motion features are unreliable.")
     fps = sampling_fps(video.fps, model_fps)
-    slow_spans: list[list[tuple[float, float]]] = []
-
-    def windows_of(frames: Iterator[np.ndarray]) -> Iterator[dict[str, np.ndarray]]:
-        slow_spans.append([])
-        return sliding_views(fill_repeats(frames, fps, slow_spans[-1]), fps, window, views)
-
-    windows = per_region(windows_of, video.crops(fps, frame_format), len(video.boxes))
+    slow_spans: list[tuple[float, float]] = []
+    frames = fill_repeats(video.frames(fps, frame_format), fps, slow_spans)
+    windows = sliding_views(frames, fps, window, views)
 
     total = max(1, round(video.duration * STEPS_PER_WINDOW / window))
     with Progress(video.path.name, total, "windows", min(first, total)) as progress:
@@ -317,4 +231,4 @@ def read_windows(
             progress.advance(min(1, total - progress.count))
         if not progress.count:
             raise UserError(f"{video.path} has too few frames to show any motion.")
-    _warn_of_slow_spans(video, max(slow_spans, key=len))
+    _warn_of_slow_spans(video, slow_spans)

@@ -23,10 +23,10 @@ from torch import Tensor
 from flowdistill.encoders.base import limited_threads
 from flowdistill.encoders.fitted_model import FusedModel
 from flowdistill.encoders.rows import Arrays, RowWriter, StoredRows, stack_rows
-from flowdistill.encoders.store import feature_attributes, find_features, observed_footage, read_timing
+from flowdistill.encoders.store import feature_attributes, find_features, read_timing, recording_footage
 from flowdistill.frames.reader import MAX_MISSING_FRACTION, missing_fraction, to_rgb
 from flowdistill.frames.repeats import fill_repeats
-from flowdistill.frames.sliding_windows import Timing, per_region, read_windows
+from flowdistill.frames.sliding_windows import Timing, VideoReader, read_windows
 from flowdistill.frames.views import (
     PAIR_SECONDS,
     PAIRS_PER_STEP,
@@ -41,10 +41,9 @@ from flowdistill.inference import hmm
 from flowdistill.inference.averaging import to_probabilities
 from flowdistill.inference.limits import Limits, VideoProperties
 from flowdistill.inference.prediction import Prediction
-from flowdistill.inference.timelines import frame_timeline, trial_reader
+from flowdistill.inference.timelines import frame_timeline
 from flowdistill.inference.video import Stream, newest
 from flowdistill.runs.layout import RunLayout
-from flowdistill.temporal.observation import Observation
 from flowdistill.temporal.timeline import Timeline
 from pipeline_lib.artifacts.checksums import digest
 from pipeline_lib.config.data import FrameFormat
@@ -64,7 +63,6 @@ from pipeline_lib.tasks.flow_probe import task as flow_probe
 from pipeline_lib.tasks.flow_probe.head import FlowHead
 from pipeline_lib.tasks.flow_probe.scores import PredictedFlow
 from pipeline_lib.utils.errors import UserError
-from pipeline_lib.utils.storage import as_path
 from pipeline_lib.video.content import file_identity
 from pipeline_lib.video.in_memory import JpegVideo
 
@@ -73,7 +71,7 @@ DELAY_STEPS = max(hmm.OFFSETS) + 2
 _HISTORY_STEPS = 64
 # Network streams arrive in bursts, so windows of a live stream are dropped only when this many are queued.
 _BACKLOG_STEPS = 8
-# This factor distinguishes 4:3 from 16:9, but tolerates the variation among hand-drawn regions.
+# This factor distinguishes 4:3 from 16:9, but tolerates a slightly different crop.
 _MAX_ASPECT_FACTOR = 1.25
 _MAX_FACTOR = 1.5
 # A student of spoken digits lost 40% of its accuracy on clips that were padded to 1.5 times their length.
@@ -389,11 +387,11 @@ class ViewAdapter(Adapter):
     def _encode(self, video: JpegVideo) -> Arrays:
         return self.model.encoders.encode_clips([self.views(video, video.fps)])[0]
 
-    def _stored_scores(self, observation: Observation) -> tuple[list[Arrays], Timing] | None:
+    def _stored_scores(self, video: str) -> tuple[list[Arrays], Timing] | None:
         """Classify each sample of a local video from the run's cached features, and also return the video's timing."""
-        if self.layout is None or not all(Path(file).is_file() for file in observation.files):
+        if self.layout is None or not Path(video).is_file():
             return None
-        stored = find_features(self.layout, observed_footage(observation), self.config.encoders)
+        stored = find_features(self.layout, recording_footage(video), self.config.encoders)
         if not stored:
             return None
 
@@ -417,7 +415,7 @@ class ViewAdapter(Adapter):
         )
 
     def stored_prediction(self, video: object) -> tuple[Prediction, VideoProperties] | None:
-        stored = self._stored_scores(Observation((str(video),))) if isinstance(video, str | Path) else None
+        stored = self._stored_scores(str(video)) if isinstance(video, str | Path) else None
         if stored is None:
             return None
         scores, timing = stored
@@ -454,11 +452,11 @@ class EventAdapter(ViewAdapter):
 
     def step_features(self, path: Path) -> Iterator[np.ndarray]:
         """Yield the float32 features (D,) that the heads receive at each step of a recording."""
-        video = trial_reader([Observation((str(path),))], self.num_threads)
+        video = VideoReader(path, self.num_threads)
         config = self.config
         names = [feature.name for feature in config.features] or list(self.model.heads.inputs)
         windows = read_windows(video, config.frame_format, config.window, self.model.views, model_fps=config.fps)
-        for features in self.model.encoders.encode_windows(views for (views,) in windows):
+        for features in self.model.encoders.encode_windows(windows):
             yield np.concatenate([features[name] for name in names], dtype=np.float32)
 
     def _score(self, windows: Iterable[Arrays]) -> Iterator[Arrays]:
@@ -478,121 +476,100 @@ class EventAdapter(ViewAdapter):
         unfamiliar = hmm.find_unfamiliar(rows["familiarity"] * is_observed, times)
         return probabilities, unfamiliar.repeat(PAIRS_PER_STEP)
 
-    def _score_trial(self, observations: Sequence[Observation], cache: Path) -> list[tuple[Arrays, Timing]]:
-        """Score all windows of each region, reusing the run's features or resuming from ``cache`` if possible."""
-        trial = observations[0]
-        regions = [observation.region for observation in observations]
-        from_run = list(filter(None, map(self._stored_scores, observations)))
-        # The run's features were computed at the video's own rate, which may not be the one that the model needs.
-        is_same_rate = all(
-            sampling_fps(timing.fps) == sampling_fps(timing.fps, self.config.fps) for _, timing in from_run
-        )
-        if len(from_run) == len(observations) and is_same_rate:
-            return [(stack_rows(scores), timing) for scores, timing in from_run]
+    def _score_recording(self, path: Path, cache: Path) -> tuple[Arrays, Timing]:
+        """Score all windows of a recording, reusing the run's features or resuming from ``cache`` if possible."""
+        config = self.config
+        from_run = self._stored_scores(str(path))
+        if from_run:
+            scores, timing = from_run
+            # The run's features were computed at the video's own rate, which may not be the one that the model needs.
+            if sampling_fps(timing.fps) == sampling_fps(timing.fps, config.fps):
+                return stack_rows(scores), timing
 
-        video = trial_reader(observations, self.num_threads)
-        files = [(str(path.resolve()), file_identity(path)) for path in map(as_path, trial.files)]
-        identity = [self.device.type, files, trial.start, trial.end]
-        stored = [StoredRows(cache / f"{digest([identity, region])}.npz") for region in regions]
-        if not all(rows.is_complete for rows in stored):
-            writers = [RowWriter(rows.path) for rows in stored]
-            first = min(writer.num_rows for writer in writers)
+        video = VideoReader(path, self.num_threads)
+        key = digest([self.device.type, str(path.resolve()), file_identity(path)])
+        stored = StoredRows(cache / f"{key}.npz")
+        if not stored.is_complete:
+            writer = RowWriter(stored.path)
             windows = read_windows(
-                video, self.config.frame_format, self.config.window, self.model.views, first, self.config.fps
+                video, config.frame_format, config.window, self.model.views, writer.num_rows, config.fps
             )
-            for step, outputs in enumerate(per_region(self._score, windows, len(regions)), first):
-                for writer, row in zip(writers, outputs, strict=True):
-                    if step == writer.num_rows:
-                        writer.append(row)
-            for writer, timing in zip(writers, video.timings, strict=True):
-                writer.finish(feature_attributes([], timing))
+            for row in self._score(windows):
+                writer.append(row)
+            writer.finish(feature_attributes([], video.timing))
 
-        names = self.model.heads.outputs
-        return [(stack_rows(list(rows.blocks(names)), np.concatenate), read_timing(rows)) for rows in stored]
+        return stack_rows(list(stored.blocks(self.model.heads.outputs)), np.concatenate), read_timing(stored)
 
-    def timelines(self, observations: Sequence[Observation], cache: Path | None) -> list[Timeline]:
-        """Compute a timeline for each region of one trial.
+    def timeline(self, path: Path, cache: Path | None) -> Timeline:
+        """Compute the timeline of a recording.
 
         Args:
-            observations: The regions of the trial, which share their files, start and end.
+            path: The video file.
             cache: A folder in which to cache the scores of finished windows. It must not be shared with another model.
         """
         config = self.config
         # Without a backbone, the operations are so small that more threads would only take time from the decoder.
         num_threads = torch.get_num_threads() if self.config.backbone else 1
         with tempfile.TemporaryDirectory() as temporary, limited_threads(num_threads):
-            scored = self._score_trial(observations, cache or Path(temporary))
+            rows, timing = self._score_recording(path, cache or Path(temporary))
 
-        timelines = []
-        for observation, (rows, timing) in zip(observations, scored, strict=True):
-            times = step_times(len(rows["scores"]), self.config.window)
-            missing = [(start - timing.start, end - timing.start) for start, end in timing.missing]
-            decoded = self._decode(rows, times, missing)
-            timeline = frame_timeline(observation, timing, self.classes, pair_times(len(times), config.window), decoded)
-            timeline = replace(
-                timeline,
-                multi_label=config.multi_label,
-                point_classes=config.point_classes,
-                colors=config.colors,
-                warning=self.limits.check(VideoProperties(None, timing.fps, timing.aspect_ratio)),
-            )
-            timelines.append(timeline)
-        return timelines
+        times = step_times(len(rows["scores"]), config.window)
+        missing = [(start - timing.start, end - timing.start) for start, end in timing.missing]
+        decoded = self._decode(rows, times, missing)
+        return replace(
+            frame_timeline(str(path), timing, self.classes, pair_times(len(times), config.window), decoded),
+            multi_label=config.multi_label,
+            point_classes=config.point_classes,
+            warning=self.limits.check(VideoProperties(None, timing.fps, timing.aspect_ratio)),
+        )
 
-    def _score_stream(self, stream: Stream) -> Iterator[tuple[Arrays, ...]]:
-        """Yield the scores of each region for every step. Skipped windows get the scores of the next scored window."""
+    def _score_stream(self, stream: Stream) -> Iterator[Arrays]:
+        """Yield the scores of every step. Skipped windows get the scores of the next scored window."""
 
-        def slide(frames: Iterable[np.ndarray]) -> Iterator[Arrays]:
-            return sliding_views(
-                fill_repeats(frames, stream.fps, lookahead=0), stream.fps, self.config.window, self.model.views
-            )
-
-        def windows() -> Generator[tuple[int, tuple[Arrays, ...]], None, None]:
-            with closing(stream.crops):
-                frames = (tuple(map(to_rgb, crops)) for crops in stream.crops)
-                yield from enumerate(per_region(slide, frames, len(stream.regions)))
+        def windows() -> Generator[tuple[int, Arrays], None, None]:
+            with closing(stream.frames):
+                frames = fill_repeats(map(to_rgb, stream.frames), stream.fps, lookahead=0)
+                yield from enumerate(sliding_views(frames, stream.fps, self.config.window, self.model.views))
 
         numbered, copy = itertools.tee(newest(windows(), _BACKLOG_STEPS) if stream.is_live else windows())
-        scores = per_region(self._score, (arrays for _, arrays in copy), len(stream.regions))
+        scores = self._score(arrays for _, arrays in copy)
         previous = -1
-        for (index, _), rows in zip(numbered, scores, strict=True):
-            yield from itertools.repeat(rows, index - previous)
+        for (index, _), row in zip(numbered, scores, strict=True):
+            yield from itertools.repeat(row, index - previous)
             previous = index
 
     def stream(self, stream: Stream, every: float) -> Iterator[Prediction]:
         """Yield a prediction every ``every`` seconds. Each one lags ``DELAY_STEPS`` steps behind the newest window."""
         config = self.config
         stride = max(1, round(every * STEPS_PER_WINDOW / config.window))
-        history: deque[tuple[Arrays, ...]] = deque(maxlen=_HISTORY_STEPS)
+        history: deque[Arrays] = deque(maxlen=_HISTORY_STEPS)
 
         def predictions(step: int, count: int) -> Iterator[Prediction]:
             if step < 0 or step % stride:
                 return
             times = step_times(len(history), config.window, first=count - len(history))
             second = float(times[step - count])
-            for region, name in enumerate(stream.regions):
-                missing = stream.missing(region)
-                if any(start <= second < end for start, end in missing):
-                    yield Prediction.blank(self.classes, name, second)
-                    continue
-                probabilities, unfamiliar = self._decode(stack_rows([rows[region] for rows in history]), times, missing)
-                # The center of a step lies between two of its frame pairs.
-                center = (step - count) * PAIRS_PER_STEP + PAIRS_PER_STEP // 2
-                yield Prediction(
-                    config.classes,
-                    probabilities[[center - 1, center]].mean(axis=0, dtype=np.float64),
-                    num_clips=len(config.views),
-                    num_frames=round(config.window * stream.fps),
-                    second=second,
-                    thresholds=config.thresholds,
-                    unfamiliar=bool(unfamiliar[center]),
-                    region=name,
-                    warning=self.limits.check(stream.properties(region)),
-                )
+            if any(start <= second < end for start, end in stream.missing):
+                yield Prediction.blank(self.classes, second)
+                return
+
+            probabilities, unfamiliar = self._decode(stack_rows(history), times, stream.missing)
+            # The center of a step lies between two of its frame pairs.
+            center = (step - count) * PAIRS_PER_STEP + PAIRS_PER_STEP // 2
+            yield Prediction(
+                config.classes,
+                probabilities[[center - 1, center]].mean(axis=0, dtype=np.float64),
+                num_clips=len(config.views),
+                num_frames=round(config.window * stream.fps),
+                second=second,
+                thresholds=config.thresholds,
+                unfamiliar=bool(unfamiliar[center]),
+                warning=self.limits.check(stream.properties()),
+            )
 
         count = 0
-        for count, rows in enumerate(self._score_stream(stream), 1):
-            history.append(rows)
+        for count, row in enumerate(self._score_stream(stream), 1):
+            history.append(row)
             yield from predictions(count - 1 - DELAY_STEPS, count)
         for step in range(count - DELAY_STEPS, count):
             yield from predictions(step, count)

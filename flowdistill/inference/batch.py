@@ -41,7 +41,6 @@ COLUMN_TYPES = {
     "end": pa.float64(),
     "second": pa.float64(),
     "time": pa.string(),
-    "region": pa.string(),
     "rank": pa.int32(),
     "label": pa.string(),
     "probability": pa.float64(),
@@ -75,7 +74,6 @@ class BatchRecord(BaseModel):
         end: Its end.
         second: The end of a stream's window.
         time: The wall-clock time that corresponds to ``second``, in ISO 8601 format with the UTC offset.
-        region: As in ``Prediction``.
         classes: The predicted classes, most probable first.
         unfamiliar: As in ``Prediction``.
         num_frames: As in ``Prediction``.
@@ -93,7 +91,6 @@ class BatchRecord(BaseModel):
     end: float | None = None
     second: float | None = None
     time: str | None = None
-    region: str | None = None
     classes: list[RankedClass] | None = None
     unfamiliar: bool | None = None
     num_frames: int | None = None

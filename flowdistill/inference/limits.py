@@ -15,7 +15,6 @@ SEPARATOR = "; "
 _REMEDIES = {
     **dict.fromkeys(["truncated", "damaged packet"], "Only the frames that decode were used."),
     "too long": "Trim long videos, or locate their actions with `flowdistill predict --timeline`.",
-    "too wide": "If the frame shows several arenas, score each with `flowdistill predict --timeline --region`.",
 }
 
 

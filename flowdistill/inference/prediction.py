@@ -22,7 +22,6 @@ class Prediction:
         thresholds: The decision threshold of each class, for a multi-label model.
         unfamiliar: Whether the video is unlike all training videos, in which case even a high probability is
             unreliable. Only models from ``fit`` detect this; for other models it is None.
-        region: The name of the region of the frame, or empty for the whole frame.
         time: The local wall-clock time that corresponds to ``second``. Only set for a camera, a network stream or a
             pipe.
         missing: Whether the stream delivered no new image. The probabilities are then NaN, and there are no labels.
@@ -39,22 +38,15 @@ class Prediction:
     second: float | None = None
     thresholds: tuple[float, ...] | None = None
     unfamiliar: bool | None = None
-    region: str = ""
     time: datetime | None = None
     missing: bool = False
     clip_probabilities: np.ndarray | None = field(default=None, repr=False)
     warning: str = ""
 
     @classmethod
-    def blank(cls, classes: tuple[str, ...], region: str, second: float | None = None) -> "Prediction":
-        """Return the prediction for a moment without frames, whose probabilities are NaN.
-
-        Args:
-            classes: The class names.
-            region: The region's name, or empty for the whole frame.
-            second: The time in the stream.
-        """
-        return cls(classes, np.full(len(classes), np.nan), 0, 0, second, region=region, missing=True)
+    def blank(cls, classes: tuple[str, ...], second: float | None = None) -> "Prediction":
+        """Return the prediction for a moment without frames, whose probabilities are NaN."""
+        return cls(classes, np.full(len(classes), np.nan), 0, 0, second, missing=True)
 
     @property
     def labels(self) -> list[tuple[str, float]]:

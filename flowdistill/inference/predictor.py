@@ -12,10 +12,9 @@ from typing import Any, Literal, TypeAlias
 import numpy as np
 import torch
 
-from flowdistill.frames.durations import measure
 from flowdistill.frames.in_memory import encode_frames, read_file, to_uint8, warn_if_flat
 from flowdistill.frames.reader import MAX_MISSING_FRACTION, missing_fraction
-from flowdistill.frames.sliding_windows import describe_missing
+from flowdistill.frames.sliding_windows import VideoReader, describe_missing
 from flowdistill.frames.views import STEPS_PER_WINDOW
 from flowdistill.inference.adapters import Adapter, EventAdapter
 from flowdistill.inference.averaging import average_members
@@ -23,7 +22,7 @@ from flowdistill.inference.export import LoadedWeights, export_model
 from flowdistill.inference.gradcam import GradCam, Over, grad_cam
 from flowdistill.inference.limits import Limits, VideoProperties, WarningSummary
 from flowdistill.inference.prediction import Prediction
-from flowdistill.inference.timelines import trial_reader, window_timeline
+from flowdistill.inference.timelines import window_timeline
 from flowdistill.inference.video import (
     Source,
     Stream,
@@ -38,8 +37,6 @@ from flowdistill.inference.video import (
     watch,
 )
 from flowdistill.temporal.events import list_spans, total_seconds
-from flowdistill.temporal.observation import Observation, group_by_trial
-from flowdistill.temporal.regions import Region, make_region
 from flowdistill.temporal.timeline import Timeline
 from pipeline_lib.artifacts.checksums import digest
 from pipeline_lib.artifacts.progress import Progress
@@ -52,14 +49,6 @@ from pipeline_lib.video.in_memory import JpegVideo
 logger = logging.getLogger(__name__)
 
 NumClips: TypeAlias = int | Literal["all_frames"]
-
-
-def _validate_regions(regions: Sequence[Region]) -> Sequence[Region | None]:
-    """Validate the regions. Without any, return ``[None]``, which stands for the whole frame."""
-    valid = [make_region(name, box, "regions") for name, *box in regions]
-    if len({region.name for region in valid}) < len(valid):
-        raise UserError("regions: give each region its own name.")
-    return valid if valid else [None]
 
 
 def _warn(name: str, warning: str, unfamiliar: bool | None = None) -> None:
@@ -239,15 +228,30 @@ class Predictor:
         network = self.adapter.clip_network("preprocess")
         return network.clips(self.read(video, fps), network.protocol())
 
-    def timeline(self, video: VideoFile | Observation, **options: Any) -> Timeline:
+    def timeline(
+        self,
+        video: VideoFile,
+        *,
+        window: float | None = None,
+        every: float | None = None,
+        num_clips: NumClips | None = None,
+        num_crops: Literal[1, 3] | None = None,
+        cache: Path | None = None,
+        warn: bool = True,
+    ) -> Timeline:
         """Locate the actions in a video file of any length.
 
         A clip classifier scores sliding windows, and each moment gets the average of those that contain it. Only the
         frames of one window are kept in memory.
 
         Args:
-            video: The video, or an :class:`Observation` to select a trial or to join consecutive files.
-            **options: The keyword arguments of :meth:`timelines`, such as ``window`` and ``every``.
+            video: The video.
+            window: For a clip classifier, the seconds per window. Defaults to the span of a training clip.
+            every: For a clip classifier, the seconds between windows. Defaults to a quarter of a window.
+            num_clips: As in :meth:`stream`.
+            num_crops: As in :meth:`predict`.
+            cache: A folder in which an event detector caches finished windows, so that an interrupted call can resume.
+            warn: Whether to log the ``warning`` of the timeline.
 
         Raises:
             UserError: If the video is unreadable, the model is not a classifier, or an argument is invalid.
@@ -257,100 +261,42 @@ class Predictor:
             >>> load_model("run").timeline("long.mp4").events[0]  # doctest: +SKIP
             Event(label='walking', start=0.0, end=3.6, score=0.93)
         """
-        return self.timelines([video] if isinstance(video, Observation) else video, **options)[0]
-
-    def timelines(
-        self,
-        video: VideoFile | Sequence[Observation],
-        regions: Sequence[Region] = (),
-        *,
-        window: float | None = None,
-        every: float | None = None,
-        num_clips: NumClips | None = None,
-        num_crops: Literal[1, 3] | None = None,
-        cache: Path | None = None,
-        warn: bool = True,
-    ) -> list[Timeline]:
-        """Compute the :meth:`timeline` of each region of a video, or of each observation of a study.
-
-        All regions of a trial share one pass over the video.
-
-        Args:
-            video: A video, or a list of observations such as :func:`flowdistill.read_observations` returns.
-            regions: For a video, named rectangles such as one per arena. By default, the whole frame is scored.
-            window: For a clip classifier, the seconds per window. Defaults to the span of a training clip.
-            every: For a clip classifier, the seconds between windows. Defaults to a quarter of a window.
-            num_clips: As in :meth:`stream`.
-            num_crops: As in :meth:`predict`.
-            cache: A folder in which an event detector caches finished windows, so that an interrupted call can resume.
-            warn: Whether to log the ``warning`` of each timeline.
-
-        Raises:
-            UserError: As :meth:`timeline` does, or if a region is invalid or lies outside the frame.
-
-        Examples:
-            >>> from flowdistill import Region, load_model
-            >>> regions = [Region("left", 0, 0, 640, 480), Region("right", 640, 0, 640, 480)]
-            >>> left, right = load_model("run").timelines("cages.mp4", regions)  # doctest: +SKIP
-        """
         self.check_windows(window, every)
         protocols = [member.adapter.protocol(num_clips, num_crops) for member in self.members]
-        if is_file(video):
-            with as_file(video) as path:
-                whole_video = [Observation((str(path),), region) for region in _validate_regions(regions)]
-                return self.timelines(
-                    whole_video,
-                    window=window,
-                    every=every,
-                    num_clips=num_clips,
-                    num_crops=num_crops,
-                    cache=cache,
-                    warn=warn,
-                )
-        if not isinstance(video, list | tuple) or not all(isinstance(item, Observation) for item in video):
-            raise UserError("A timeline needs a video file or observations. For frames, use `stream`.")
-        if regions:
-            raise UserError("Each observation has its own region, so `regions` applies only to a video.")
+        if not is_file(video):
+            raise UserError("A timeline needs a video file. For frames, use `stream`.")
 
-        observations = [one if len(one.offsets) == len(one.files) else measure(one)[0] for one in video]
-        by_observation: dict[Observation, Timeline] = {}
-        for trial in group_by_trial(dict.fromkeys(observations)):
+        with as_file(video) as path:
             if isinstance(self._adapter, EventAdapter):
-                trial_timelines = self._adapter.timelines(trial, cache and cache / self.digest[:16])
+                timeline = self._adapter.timeline(path, cache and cache / self.digest[:16])
             else:
-                trial_timelines = self._window_timelines(trial, protocols, window, every)
-            by_observation.update(zip(trial, trial_timelines, strict=True))
+                timeline = self._window_timeline(path, protocols, window, every)
 
-        timelines = [by_observation[observation] for observation in observations]
-        for timeline in timelines:
-            if warn:
-                _warn(timeline.name, timeline.warning)
-            if timeline.missing:
-                logger.warning(f"{timeline.name}: {describe_missing(timeline.missing)}")
-            spans = timeline.unfamiliar_spans
-            if spans:
-                duration = f"{total_seconds(spans):.0f} of {timeline.seconds - timeline.start:.0f} s"
-                logger.warning(
-                    f"{timeline.name}: {duration} are unlike the training videos ({list_spans(spans)}), and are marked "
-                    "as unfamiliar. Predictions there are unreliable."
-                )
-        return timelines
+        if warn:
+            _warn(timeline.video, timeline.warning)
+        if timeline.missing:
+            logger.warning(f"{timeline.video}: {describe_missing(timeline.missing)}")
+        spans = timeline.unfamiliar_spans
+        if spans:
+            duration = f"{total_seconds(spans):.0f} of {timeline.seconds - timeline.start:.0f} s"
+            logger.warning(
+                f"{timeline.video}: {duration} are unlike the training videos ({list_spans(spans)}), and are marked "
+                "as unfamiliar. Predictions there are unreliable."
+            )
+        return timeline
 
-    def _window_timelines(
-        self, trial: Sequence[Observation], protocols: Sequence[EvalConfig], window: float | None, every: float | None
-    ) -> list[Timeline]:
-        """Compute a clip classifier's timeline for each region of one trial."""
-        regions = [observation.region for observation in trial]
-        video = trial_reader(trial, self.num_threads)
+    def _window_timeline(
+        self, path: Path, protocols: Sequence[EvalConfig], window: float | None, every: float | None
+    ) -> Timeline:
+        """Compute the timeline of a clip classifier."""
+        video = VideoReader(path, self.num_threads)
         predictions = []
-        with video.open() as reader, Progress(video.path.name, math.ceil(video.duration) or 1, "seconds") as progress:
-            stream = Stream.of(reader, self._adapter.frame_format, regions)
+        with video.open() as reader, Progress(path.name, math.ceil(video.duration) or 1, "seconds") as progress:
+            stream = Stream.of(reader, self._adapter.frame_format)
             for prediction in self._classify_windows(stream, protocols, window, every, cover_all=True):
                 predictions.append(replace(prediction, clip_probabilities=None))
                 progress.advance(min(math.ceil(prediction.second or 0), progress.total) - progress.count)
-
-        by_region = [predictions[index :: len(trial)] for index in range(len(trial))]
-        return list(map(window_timeline, trial, video.timings, by_region))
+        return window_timeline(str(path), video.timing, predictions)
 
     def _classify_windows(
         self,
@@ -360,7 +306,7 @@ class Predictor:
         every: float | None,
         cover_all: bool = False,
     ) -> Iterator[Prediction]:
-        """Yield a clip classifier's prediction for each sliding window and region.
+        """Yield a clip classifier's prediction for each sliding window.
 
         Args:
             source: The frames in the format of the first member.
@@ -384,18 +330,17 @@ class Predictor:
             logger.warning(f"Windows of {window:.3g} s every {every:g} s leave gaps, in which actions can be missed.")
 
         for videos, second in sliding_windows(by_rate, length, step, cover_all):
-            seconds = len(videos[slowest][0]) / slowest.fps
-            for region, name in enumerate(source.regions):
-                fraction = missing_fraction(slowest.missing(region), np.array([second - seconds / 2]), seconds)
-                if fraction.item() > MAX_MISSING_FRACTION:
-                    yield Prediction.blank(self.classes, name, second)
-                    continue
+            seconds = len(videos[slowest]) / slowest.fps
+            fraction = missing_fraction(slowest.missing, np.array([second - seconds / 2]), seconds)
+            if fraction.item() > MAX_MISSING_FRACTION:
+                yield Prediction.blank(self.classes, second)
+                continue
 
-                predictions = []
-                for adapter, protocol in zip(adapters, protocols, strict=True):
-                    predictions.append(adapter.classify(videos[streams[adapter.frame_format]][region], protocol))
-                warning = self._limits.check(source.properties(region, seconds), is_window=True)
-                yield replace(self._combine(predictions), second=second, region=name, warning=warning)
+            predictions = []
+            for adapter, protocol in zip(adapters, protocols, strict=True):
+                predictions.append(adapter.classify(videos[streams[adapter.frame_format]], protocol))
+            warning = self._limits.check(source.properties(seconds), is_window=True)
+            yield replace(self._combine(predictions), second=second, warning=warning)
 
     def stream(
         self,
@@ -406,7 +351,6 @@ class Predictor:
         fps: float | None = None,
         num_clips: NumClips | None = None,
         num_crops: Literal[1, 3] | None = None,
-        regions: Sequence[Region] = (),
         reconnect: float = math.inf,
     ) -> Iterator[Prediction]:
         """Classify a sliding window over a stream, in constant memory.
@@ -427,7 +371,6 @@ class Predictor:
             fps: Frame rate of an iterable of frames.
             num_clips: Number of uniformly spaced clips per window. Defaults to that of the evaluation.
             num_crops: As in :meth:`predict`.
-            regions: Named rectangles to classify separately. By default, the whole frame is classified.
             reconnect: How long to keep trying to reconnect to a camera, in seconds. Predictions are marked ``missing``
                 during an outage, and at any other time when no new frame arrives.
 
@@ -446,7 +389,6 @@ class Predictor:
         self.check_windows(window)
         check_fps(fps, is_file(source))
         protocols = [member.adapter.protocol(num_clips, num_crops) for member in self.members]
-        crops = _validate_regions(regions)
         warn_once = cache(_warn)
 
         def predict(stream: Stream) -> Iterator[Prediction]:
@@ -455,12 +397,11 @@ class Predictor:
             else:
                 predictions = self._classify_windows(stream, protocols, window, every)
             for prediction in predictions:
-                warn_once(prediction.region or "The stream", prediction.warning)
+                warn_once("The stream", prediction.warning)
                 yield prediction
 
-        connect = partial(open_stream, source, fps or self._default_fps, self._adapter.frame_format, crops)
-        blanks = [Prediction.blank(self.classes, region.name if region else "") for region in crops]
-        return watch(connect, predict, blanks, every, reconnect)
+        connect = partial(open_stream, source, fps or self._default_fps, self._adapter.frame_format)
+        return watch(connect, predict, Prediction.blank(self.classes), every, reconnect)
 
     def features(
         self,

@@ -15,7 +15,7 @@ from pipeline_lib.artifacts.atomic import write_bytes
 from pipeline_lib.artifacts.locks import artifact_lock
 from pipeline_lib.utils.errors import UserError
 
-COLUMNS = ("video", "rank", "label", "probability", "unfamiliar", "problem", "second", "time", "region", "warning")
+COLUMNS = ("video", "rank", "label", "probability", "unfamiliar", "problem", "second", "time", "warning")
 _TAIL_BYTES = 1 << 20
 
 
@@ -38,16 +38,13 @@ def append_results(path: Path, results: Iterable[BatchRecord]) -> None:
             write_bytes(path, header + b"\r\n")
 
         with path.open("r+b") as file:
-            # An unattended log has to continue after an update, even if it lacks the last column.
-            line = file.readline().decode(errors="replace")
-            columns = tuple(line.rstrip("\r\n").split(","))
-            if columns not in (COLUMNS, COLUMNS[:-1]) or not line.endswith("\n"):
+            if file.readline() not in (header + b"\r\n", header + b"\n"):
                 raise UserError(f"{path} exists and is not a stream log. Move it, or choose a different --output.")
             _seek_past_last_row(file)
 
             for result in results:
                 text = io.StringIO()
-                csv.DictWriter(text, columns, extrasaction="ignore").writerows(result.rows())
+                csv.DictWriter(text, COLUMNS, extrasaction="ignore").writerows(result.rows())
                 file.write(text.getvalue().encode())
                 file.truncate()
                 os.fsync(file.fileno())

@@ -1,13 +1,11 @@
-"""Write timelines as tables, a BORIS project, WebVTT subtitles, a page with ethograms, or a labeled video."""
+"""Write timelines as tables, WebVTT subtitles, an HTML page, or a labeled video."""
 
 import csv
 import html
-import json
-import time
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, TextIO
+from typing import TextIO
 from urllib.parse import quote
 
 import matplotlib as mpl
@@ -15,11 +13,8 @@ import numpy as np
 from markupsafe import Markup
 from PIL import Image, ImageDraw, ImageFont
 
-from flowdistill.frames.durations import measure
-from flowdistill.frames.joined_files import ObservationReader
-from flowdistill.temporal.colors import PALETTE
+from flowdistill.frames.sliding_windows import VideoReader
 from flowdistill.temporal.events import Event
-from flowdistill.temporal.observation import Observation
 from flowdistill.temporal.timeline import Timeline
 from pipeline_lib.artifacts.atomic import atomic_path
 from pipeline_lib.config.data import FrameFormat
@@ -31,6 +26,11 @@ from pipeline_lib.utils.storage import as_path
 from pipeline_lib.utils.text import load_template
 
 DATA_FILES = ("timeline.html.j2", "../../pipeline_lib/report/base.html.j2", "../../pipeline_lib/report/page.css")
+
+_PALETTE = (
+    *("#2f6fc4", "#d9700f", "#1f8a5b", "#c9304a", "#8555d1", "#8a6240", "#d2499f", "#0f97a8"),
+    *("#8b8f10", "#64707f", "#4640a8", "#8f2d6b", "#55a630", "#e0604f", "#2a6468", "#b58900"),
+)
 
 
 def clock(seconds: float) -> str:
@@ -50,18 +50,6 @@ def _url(video: str, folder: Path) -> str:
     return path.as_uri() if path.is_absolute() else quote(path.as_posix())
 
 
-def _observation(timeline: Timeline) -> Observation:
-    return timeline.observation or Observation((timeline.video,))
-
-
-def _study_columns(timelines: Sequence[Timeline]) -> list[str]:
-    """Return the columns that a sheet adds to a table. There are none if all timelines are plain videos."""
-    observations = list(map(_observation, timelines))
-    if all(one.is_whole_file and not one.subject and not one.columns for one in observations):
-        return []
-    return list(dict.fromkeys(column for one in observations for column in one.describe() if column != "region"))
-
-
 def _warning_columns(timelines: Sequence[Timeline]) -> list[str]:
     return ["warning"] if any(timeline.warning for timeline in timelines) else []
 
@@ -75,45 +63,31 @@ def write_events(file: TextIO, timelines: Sequence[Timeline], folder: Path) -> N
     """Write a CSV that ``fit`` reads, with one row per event.
 
     Unfamiliar time without an event gets ``background`` rows, and a video without any row one with only its path.
-    ``start`` and ``end`` are times in the file in which an event begins. With a sheet, ``onset`` and ``offset`` are
-    the same times counted from the start of the trial, and the sheet's columns follow.
 
     Args:
         file: The open output.
-        timelines: One per video or region.
+        timelines: One per video.
         folder: The output's folder, from which relative video paths start.
     """
-    study_columns = _study_columns(timelines)
-    columns = ["path", "label", "start", "end", "score", "unfamiliar", "region"]
-    if study_columns:
-        columns += ["onset", "offset", *study_columns]
-    writer = csv.DictWriter(file, columns + _warning_columns(timelines), extrasaction="ignore")
+    columns = ["path", "label", "start", "end", "score", "unfamiliar", *_warning_columns(timelines)]
+    writer = csv.DictWriter(file, columns, extrasaction="ignore")
     writer.writeheader()
 
     for timeline in timelines:
-        observation = _observation(timeline)
-        identity = observation.describe() | {"region": timeline.region}
-        if timeline.warning:
-            identity["warning"] = timeline.warning
+        identity = {"path": _link(timeline.video, folder), "warning": timeline.warning}
         unmarked = replace(timeline, unfamiliar=timeline.unfamiliar & ~timeline.active.any(axis=1))
         events = [Event(BACKGROUND, *span) for span in unmarked.unfamiliar_spans] + timeline.events
         if not events:
-            writer.writerow(
-                identity | {"path": _link(timeline.video, folder), "unfamiliar": _unfamiliar_cell(timeline, 0, 0)}
-            )
+            writer.writerow(identity | {"unfamiliar": _unfamiliar_cell(timeline, 0, 0)})
 
         for label, start, end, score in sorted(events, key=lambda event: event.start):
             first, last = (round((second - timeline.start) * timeline.fps) for second in (start, end))
-            in_file = observation.in_file(start, end)
             row = {
-                "path": _link(in_file.path, folder),
                 "label": label,
-                "start": round(in_file.start, 3),
-                "end": round(in_file.end, 3),
+                "start": start,
+                "end": end,
                 "score": "" if label == BACKGROUND else f"{score:.4f}",
                 "unfamiliar": _unfamiliar_cell(timeline, first, max(last, first + 1)),
-                "onset": round(start - observation.start, 3),
-                "offset": round(end - observation.start, 3),
             }
             writer.writerow(identity | row)
 
@@ -121,143 +95,52 @@ def write_events(file: TextIO, timelines: Sequence[Timeline], folder: Path) -> N
 def write_probabilities(file: TextIO, timelines: Sequence[Timeline], _: Path) -> None:
     """Write a CSV with one row per frame and one column per class, which is empty in missing time."""
     writer = csv.writer(file)
-    columns = _study_columns(timelines) + _warning_columns(timelines)
-    writer.writerow(("path", "frame", "second", *timelines[0].classes, "unfamiliar", "missing", "region", *columns))
+    columns = _warning_columns(timelines)
+    writer.writerow(("path", "frame", "second", *timelines[0].classes, "unfamiliar", "missing", *columns))
     for timeline in timelines:
-        observation = _observation(timeline)
-        cells = {"warning": timeline.warning} | observation.describe()
-        identity = [timeline.region, *map(cells.get, columns)]
-        # If the sound starts first, frame 0 is later than 0 s.
-        first_frame = 0.0 if observation.start else timeline.start
-        for position, (row, is_missing) in enumerate(zip(timeline.probabilities, timeline.is_missing, strict=True)):
-            second = timeline.start + position / timeline.fps
-            index = observation.locate(second + 0.5 / timeline.fps)[0]
-            second = max(0.0, second - observation.offsets[index])
-            frame = max(0, round((second - first_frame) * timeline.fps))
+        warning = [timeline.warning] if columns else []
+        for frame, (row, is_missing) in enumerate(zip(timeline.probabilities, timeline.is_missing, strict=True)):
+            second = timeline.start + frame / timeline.fps
             values = ("" if is_missing else f"{value:.4f}" for value in row.tolist())
-            flags = (_unfamiliar_cell(timeline, position, position + 1), is_missing)
-            writer.writerow((observation.files[index], frame, f"{second:.3f}", *values, *flags, *identity))
-
-
-def _boris_observation(timelines: Sequence[Timeline], columns: Sequence[str]) -> dict[str, Any]:
-    """Describe one trial as an observation of BORIS, with each region as a subject."""
-    observation = _observation(timelines[0])
-    paths = [str(as_path(video).absolute()) for video in observation.files]
-    total = timelines[0].seconds if observation.end is None else measure(observation)[1]
-    lengths = dict(zip(paths, np.diff([*observation.offsets, total]).round(6).tolist(), strict=True))
-    shared = {"fps": timelines[0].fps, "hasVideo": True, "hasAudio": False}
-    media = {key: dict.fromkeys(paths, value) for key, value in shared.items()}
-
-    entries = []
-    for timeline in timelines:
-        for label, start, end, score in timeline.events:
-            # Each entry is time, subject, behavior, modifier and comment.
-            entries += [[second, timeline.region, label, "", f"score {score:.2f}"] for second in {start, end}]
-
-    cells = observation.describe()
-    is_trimmed = observation.start or observation.end
-    return {
-        "type": "MEDIA",
-        "description": "Predicted by flowdistill",
-        "file": {str(player): paths if player == 1 else [] for player in range(1, 9)},
-        "media_info": media | {"length": lengths, "offset": {"1": 0.0}},
-        "time offset": 0.0,
-        "observation time interval": [observation.start, observation.end or total] if is_trimmed else [0, 0],
-        "independent_variables": {column: cells.get(column, "") for column in columns},
-        "close_behaviors_between_videos": False,
-        "events": sorted(entries),
-    }
-
-
-def write_boris(file: TextIO, timelines: Sequence[Timeline], _: Path) -> None:
-    """Write a BORIS project (format 7.0) with one observation per video, or per row of the sheet if there is one.
-
-    Regions become subjects, and the columns of the sheet become independent variables.
-    """
-    now = time.strftime("%Y-%m-%dT%H:%M:%S")
-    columns = [column for column in _study_columns(timelines) if column != "observation"]
-    trials: dict[str, list[Timeline]] = {}
-    for timeline in timelines:
-        trials.setdefault(timeline.name if columns else timeline.video, []).append(timeline)
-    observations = {name: _boris_observation(trial, columns) | {"date": now} for name, trial in trials.items()}
-
-    unset = dict.fromkeys(("description", "default value", "possible values"), "")
-    variables = [{"label": column, "type": "text", **unset} for column in columns]
-    regions = sorted({timeline.region for timeline in timelines} - {""})
-    subjects = [{"key": "", "name": name, "description": ""} for name in regions]
-    empty = dict.fromkeys(("key", "description", "category", "excluded", "coding map", "color"), "")
-    behaviors = []
-    for name in timelines[0].event_classes:
-        kind = "Point event" if name in timelines[0].point_classes else "State event"
-        behaviors.append({**empty, "modifiers": {}, "type": kind, "code": name})
-    project = {
-        "project_format_version": "7.0",
-        "project_name": "flowdistill",
-        "project_date": now,
-        "project_description": "",
-        "time_format": "hh:mm:ss",
-        "behaviors_conf": dict(enumerate(behaviors)),
-        "subjects_conf": dict(enumerate(subjects)),
-        "behavioral_categories": [],
-        "independent_variables": dict(enumerate(variables)),
-        "observations": observations,
-    }
-    sections = ("coding_map", "converters")
-    json.dump(project | {section: {} for section in sections}, file)
-
-
-def _caption(timeline: Timeline, text: str) -> str:
-    return f"{timeline.region}: {text}" if timeline.region else text
+            flags = (_unfamiliar_cell(timeline, frame, frame + 1), is_missing)
+            writer.writerow((timeline.video, frame, f"{second:.3f}", *values, *flags, *warning))
 
 
 def write_subtitles(file: TextIO, timelines: Sequence[Timeline], _: Path) -> None:
-    """Write the events and the missing time of one video's regions as WebVTT cues."""
-    cues = []
-    for timeline in timelines:
-        for label, start, end, score in timeline.runs:
-            cues.append((start, end, _caption(timeline, f"{label} ({score:.0%})")))
-        for start, end in timeline.missing:
-            cues.append((start, end, _caption(timeline, "(missing)")))
+    """Write the events and the missing time of one video as WebVTT cues."""
+    (timeline,) = timelines
+    cues = [(start, end, f"{label} ({score:.0%})") for label, start, end, score in timeline.runs]
+    cues += [(start, end, "(missing)") for start, end in timeline.missing]
 
     file.write("WEBVTT\n")
     for start, end, text in sorted(cues):
         file.write(f"\n{clock(start)} --> {clock(end)}\n{html.escape(text, quote=False)}\n")
 
 
-def ethogram(*layers: Timeline) -> Markup:
-    """Render one row per class. A second timeline, the labels, is drawn in gray below the first."""
-    module = load_template(__package__, DATA_FILES).make_module({"timelines": (), "colors": PALETTE})
-    return Markup(module.ethogram(layers, clock))  # type: ignore[attr-defined]
+def render_events(*layers: Timeline) -> Markup:
+    """Render one SVG row of events per class. A second timeline, the labels, is drawn in gray below the first."""
+    module = load_template(__package__, DATA_FILES).make_module({"timelines": (), "colors": _PALETTE})
+    return Markup(module.event_rows(layers, clock))  # type: ignore[attr-defined]
 
 
 def write_page(file: TextIO, timelines: Sequence[Timeline], folder: Path) -> None:
-    """Write an HTML page that plays each video above its ethogram.
+    """Write an HTML page that plays each video above its events.
 
     Args:
         file: The open output.
-        timelines: One per video or region.
+        timelines: One per video.
         folder: The output's folder. The page links to the videos relative to it.
     """
-    entries = []
-    for timeline in timelines:
-        observation = _observation(timeline)
-        links = [_url(video, folder) for video in observation.files]
-        entries.append((timeline, links, observation.offsets))
-    file.write(load_template(__package__, DATA_FILES).render(timelines=entries, clock=clock, colors=PALETTE))
+    entries = [(timeline, _url(timeline.video, folder)) for timeline in timelines]
+    file.write(load_template(__package__, DATA_FILES).render(timelines=entries, clock=clock, colors=_PALETTE))
 
 
-def _labeled_frames(timelines: Sequence[Timeline]) -> Iterator[np.ndarray]:
-    """Yield the frames of one video, at most 720p, with the labels of all its regions in a corner."""
-    captions = []
-    columns = []
-    for timeline in timelines:
-        captions += [_caption(timeline, name) for name in (*timeline.event_classes, "(unfamiliar)", "(missing)")]
-        columns += [timeline.active, timeline.unfamiliar, timeline.is_missing]
-    names = np.array(captions)
+def _labeled_frames(timeline: Timeline) -> Iterator[np.ndarray]:
+    """Yield the frames of a video, at most 720p, with the active classes in a corner."""
+    names = np.array([*timeline.event_classes, "(unfamiliar)", "(missing)"])
+    columns = [timeline.active, timeline.unfamiliar, timeline.is_missing]
 
-    trial = _observation(timelines[0])
-    video = ObservationReader(trial.files, cores(), start=trial.start, end=trial.end)
-    frames = video.frames(timelines[0].fps, FrameFormat(short_side=720))
+    frames = VideoReader(as_path(timeline.video), cores()).frames(timeline.fps, FrameFormat(short_side=720))
     font = None
     for frame, is_shown in zip(frames, np.column_stack(columns), strict=False):
         size = max(10, len(frame) // 16)
@@ -269,7 +152,7 @@ def _labeled_frames(timelines: Sequence[Timeline]) -> Iterator[np.ndarray]:
 
 
 Writer = Callable[[TextIO, Sequence[Timeline], Path], None]
-WRITERS: dict[str, Writer] = {".csv": write_events, ".boris": write_boris, ".vtt": write_subtitles, ".html": write_page}
+WRITERS: dict[str, Writer] = {".csv": write_events, ".vtt": write_subtitles, ".html": write_page}
 SUFFIXES = (*WRITERS, ".mp4")
 
 
@@ -278,11 +161,11 @@ def write(path: Path, timelines: Sequence[Timeline], writer: Writer | None = Non
 
     Args:
         path: The output, which ends in one of ``SUFFIXES``.
-        timelines: One per video or region. A ``.vtt`` or ``.mp4`` holds only one video.
+        timelines: One per video. A ``.vtt`` or ``.mp4`` holds only one video.
         writer: Formats them. By default, the suffix selects it.
     """
     if path.suffix == ".mp4":
-        write_video(path, _labeled_frames(timelines), timelines[0].fps)
+        write_video(path, _labeled_frames(timelines[0]), timelines[0].fps)
         return
     with atomic_path(path) as temporary, open(temporary, "w", encoding="utf-8", newline="") as file:
         (writer or WRITERS[path.suffix])(file, timelines, path.parent)

@@ -7,27 +7,17 @@ from dataclasses import replace
 import numpy as np
 
 from flowdistill.frames.durations import is_damaged
-from flowdistill.frames.joined_files import ObservationReader
 from flowdistill.frames.reader import MIN_GAP_SECONDS
 from flowdistill.frames.sliding_windows import Timing
 from flowdistill.inference.limits import SEPARATOR
 from flowdistill.inference.prediction import Prediction
-from flowdistill.inference.video import boxes_of
 from flowdistill.temporal.events import Span
-from flowdistill.temporal.observation import Observation
 from flowdistill.temporal.timeline import Timeline
 from pipeline_lib.utils.errors import UserError
 
 
-def trial_reader(observations: Sequence[Observation], num_threads: int) -> ObservationReader:
-    """Create a reader for the regions of one trial, which share their files, start and end."""
-    trial = observations[0]
-    boxes = boxes_of([observation.region for observation in observations])
-    return ObservationReader(trial.files, num_threads, boxes, trial.start, trial.end)
-
-
 def frame_timeline(
-    observation: Observation,
+    video: str,
     timing: Timing,
     classes: tuple[str, ...],
     times: np.ndarray,
@@ -36,27 +26,19 @@ def frame_timeline(
     """Build a timeline with one row per frame by interpolation.
 
     Args:
-        observation: What was scored.
+        video: The path of the video.
         timing: Its frame rate, duration and missing time.
         classes: The class names.
-        times: Seconds from the start of the trial, (T,).
+        times: Seconds from the first frame, (T,).
         rows: The probabilities (T, num_classes) and the unfamiliar flags (T,) at those times.
     """
-    timeline = Timeline(
-        observation.files[0],
-        classes,
-        *rows,
-        fps=timing.fps,
-        start=timing.start,
-        region=observation.region_name,
-        observation=observation,
-        missing=tuple(itertools.starmap(Span, timing.missing)),
-    )
+    missing = tuple(itertools.starmap(Span, timing.missing))
+    timeline = Timeline(video, classes, *rows, fps=timing.fps, start=timing.start, missing=missing)
     timeline = timeline.resample(timing.fps, timing.duration, timing.start + times)
     return replace(timeline, unfamiliar=timeline.unfamiliar & ~timeline.is_missing)
 
 
-def _early_end(files: Sequence[str], timing: Timing, end: float) -> str:
+def _early_end(video: str, timing: Timing, end: float) -> str:
     """Describe a damaged video whose frames stop at ``end`` seconds, before its header says. Else return ""."""
     for start, stop in reversed(timing.missing):
         if stop - timing.start > end - MIN_GAP_SECONDS:
@@ -64,28 +46,28 @@ def _early_end(files: Sequence[str], timing: Timing, end: float) -> str:
     if timing.duration - end < 2 * MIN_GAP_SECONDS:
         return ""
     # The header's duration includes the sound, which can outlast the frames of an intact file.
-    if not any(map(is_damaged, files)):
+    if not is_damaged(video):
         return ""
     return f"ends early: it has no new image after {end:.1f} of its {timing.duration:.1f} s"
 
 
-def window_timeline(observation: Observation, timing: Timing, predictions: Sequence[Prediction]) -> Timeline:
+def window_timeline(video: str, timing: Timing, predictions: Sequence[Prediction]) -> Timeline:
     """Average a clip classifier's probabilities over all windows that contain each moment.
 
     A window that straddles two actions often gets a third class, which would otherwise become a brief event.
 
     Args:
-        observation: What was scored.
+        video: The path of the video.
         timing: Its frame rate and missing time.
         predictions: Windows of equal length, which reach from the first frame to the last.
     """
     scored = [prediction for prediction in predictions if not prediction.missing]
     if not scored:
-        raise UserError(f"{observation.name}: too many frames are missing to classify any window.")
+        raise UserError(f"{video}: too many frames are missing to classify any window.")
 
     window, end = predictions[0].second, predictions[-1].second
     assert window is not None and end is not None
-    warnings = [scored[0].warning, _early_end(observation.files, timing, end)]
+    warnings = [scored[0].warning, _early_end(video, timing, end)]
     # The header is more exact than resampled frames, unless it is missing or wrong.
     if abs(timing.duration - end) > window / 2:
         timing = timing._replace(duration=end)
@@ -108,7 +90,7 @@ def window_timeline(observation: Observation, timing: Timing, predictions: Seque
 
     rows = np.array(probabilities, np.float32), np.array(unfamiliar)
     return replace(
-        frame_timeline(observation, timing, first.classes, np.array(times), rows),
+        frame_timeline(video, timing, first.classes, np.array(times), rows),
         multi_label=multi_label,
         threshold=first.thresholds or Timeline.threshold,
         warning=SEPARATOR.join(filter(None, warnings)),

@@ -28,17 +28,16 @@ import simplejpeg
 
 from flowdistill.frames.in_memory import Frames, stored_fps, to_uint8
 from flowdistill.frames.reader import MAX_MPEG_GAP_SECONDS, Reader, TimedFrame, intact_frames
-from flowdistill.frames.sliding_windows import VideoReader, aspect_ratio
+from flowdistill.frames.sliding_windows import VideoReader
 from flowdistill.inference.limits import VideoProperties
 from flowdistill.inference.prediction import Prediction
-from flowdistill.temporal.regions import Region
 from pipeline_lib.config.data import FrameFormat
 from pipeline_lib.loading.sampling import DEFAULT_FPS
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.platforms import find_webcam
 from pipeline_lib.utils.storage import as_path
 from pipeline_lib.video.ffmpeg import FORMATS, PROTOCOLS
-from pipeline_lib.video.frame_filters import Box, Planes
+from pipeline_lib.video.frame_filters import Planes
 from pipeline_lib.video.in_memory import JpegVideo
 from pipeline_lib.video.timing import FrameRate, VideoError, main_stream, video_streams
 
@@ -104,55 +103,43 @@ class Stream:
     """The frames of a source in a model's frame format.
 
     Attributes:
-        crops: Evenly spaced frames, each with one crop per region.
-        fps: The frame rate of ``crops``.
-        frame_format: The frame format of ``crops``.
+        frames: Evenly spaced frames.
+        fps: The frame rate of ``frames``.
+        frame_format: The frame format of ``frames``.
         reader: The decoder, which tracks the frame size and the missing time.
-        regions: The name of each crop, which is empty for the whole frame.
-        boxes: The box of each crop, which is None for the whole frame.
         is_live: Whether the source keeps producing frames while it is not being read.
         connection: The open connection, if the source is a camera, a network stream or a pipe.
     """
 
-    crops: Generator[tuple[Planes, ...], None, None]
+    frames: Generator[Planes, None, None]
     fps: float
     frame_format: FrameFormat
     reader: Reader
-    regions: Sequence[str]
-    boxes: Sequence[Box | None] = (None,)
     is_live: bool = False
     connection: _Connection | None = None
 
     @classmethod
-    def of(cls, reader: Reader, frame_format: FrameFormat, regions: Sequence[Region | None]) -> "Stream":
-        """Start to decode a source in a model's frame format.
-
-        Args:
-            reader: The open source.
-            frame_format: The frame size and the maximum frame rate.
-            regions: The parts to crop, where None is the whole frame.
-        """
+    def of(cls, reader: Reader, frame_format: FrameFormat) -> "Stream":
+        """Start to decode a source in a model's frame format."""
         fps = stored_fps(reader.fps, frame_format)
         scaling = frame_format.model_dump(include={"short_side", "square", "normalize_contrast"})
-        crops = reader.planes(fps, boxes=boxes_of(regions), **scaling)
-        return cls(
-            crops, fps, frame_format, reader, [region.name if region else "" for region in regions], boxes_of(regions)
-        )
+        return cls(reader.planes(fps, **scaling), fps, frame_format, reader)
 
     def fork(self, frame_format: FrameFormat) -> "Stream":
         """Convert the same decoded frames to a second format. Neither stream may be read far ahead of the other."""
         reader = copy.copy(self.reader)
         self.reader.frames, reader.frames = itertools.tee(self.reader.frames)
-        regions = [Region(name, *box) if box else None for name, box in zip(self.regions, self.boxes, strict=True)]
-        return replace(Stream.of(reader, frame_format, regions), is_live=self.is_live)
+        return replace(Stream.of(reader, frame_format), is_live=self.is_live)
 
-    def properties(self, region: int, seconds: float | None = None) -> VideoProperties:
-        """Describe a window of the region with this index, as it was before resampling and scaling."""
-        return VideoProperties(seconds, self.reader.fps, aspect_ratio(self.boxes[region], self.reader.size))
+    def properties(self, seconds: float | None = None) -> VideoProperties:
+        """Describe a window as it was before resampling and scaling."""
+        width, height = self.reader.size
+        return VideoProperties(seconds, self.reader.fps, width / height)
 
-    def missing(self, region: int) -> list[tuple[float, float]]:
-        """Return the recent spans of missing time in the region with this index."""
-        return self.reader.missing[region][-1000:]
+    @property
+    def missing(self) -> list[tuple[float, float]]:
+        """The recent spans of missing time."""
+        return self.reader.missing[-1000:]
 
     def time_of_day(self, second: float) -> datetime | None:
         """Convert a recent stream time to local wall-clock time. Return None for files and iterables."""
@@ -160,15 +147,10 @@ class Stream:
 
 
 class Window(NamedTuple):
-    """Consecutive frames of each region of each stream, which end ``second`` seconds after the start."""
+    """Consecutive frames of each stream, which end ``second`` seconds after the start."""
 
-    videos: dict[Stream, list[JpegVideo]]
+    videos: dict[Stream, JpegVideo]
     second: float
-
-
-def boxes_of(regions: Sequence[Region | None]) -> list[Box | None]:
-    """Return the box of each region. None is the whole frame."""
-    return [region.box if region else None for region in regions]
 
 
 def _local_time(unix_time: float) -> datetime:
@@ -225,16 +207,13 @@ def as_file(video: Any) -> Iterator[Path]:
 
 
 @contextmanager
-def open_stream(
-    source: Any, fps: float, frame_format: FrameFormat, regions: Sequence[Region | None] = (None,)
-) -> Iterator[Stream]:
-    """Open a source as a ``Stream``. Each frame is decoded once and then cropped to every region.
+def open_stream(source: Any, fps: float, frame_format: FrameFormat) -> Iterator[Stream]:
+    """Open a source as a ``Stream``.
 
     Args:
         source: A video file, a camera address, a pipe or an iterable of frames.
         fps: The frame rate, which is used only for an iterable of frames.
         frame_format: The frame size and the maximum frame rate.
-        regions: The regions to crop. None stands for the whole frame.
 
     Raises:
         StreamError: If the connection cannot be opened. Also raised on exit if the connection was interrupted.
@@ -242,7 +221,7 @@ def open_stream(
 
     def stream(reader: Reader, connection: _Connection | None = None) -> Stream:
         is_live = is_camera(source) and connection is not None and connection.is_live
-        return replace(Stream.of(reader, frame_format, regions), is_live=is_live, connection=connection)
+        return replace(Stream.of(reader, frame_format), is_live=is_live, connection=connection)
 
     name = without_secrets(source) if is_camera(source) else "the stream"
     is_pipe = hasattr(source, "read") and not (hasattr(source, "seekable") and source.seekable())
@@ -340,7 +319,7 @@ def _open_camera(address: str) -> _Connection:
 def watch(
     connect: Callable[[], AbstractContextManager[Stream]],
     predict: Callable[[Stream], Iterator[Prediction]],
-    blanks: Sequence[Prediction],
+    blank: Prediction,
     every: float,
     reconnect: float,
 ) -> Iterator[Prediction]:
@@ -349,7 +328,7 @@ def watch(
     Args:
         connect: Opens the stream.
         predict: Yields the predictions for one connection, with times relative to the start of that connection.
-        blanks: The ``missing`` prediction of each region, which is repeated during an outage.
+        blank: The ``missing`` prediction that is repeated during an outage.
         every: Seconds between predictions during an outage.
         reconnect: The longest outage to wait for, in seconds.
 
@@ -367,7 +346,7 @@ def watch(
         nonlocal latest
         while origin is not None and latest + 1.5 * every <= until:
             latest += every
-            yield from (replace(blank, second=latest, time=_local_time(origin + latest)) for blank in blanks)
+            yield replace(blank, second=latest, time=_local_time(origin + latest))
 
     while True:
         problem = "The camera closed the connection."
@@ -421,33 +400,32 @@ def sliding_windows(streams: Sequence[Stream], length: int, step: int, cover_end
     return newest(windows) if streams[0].is_live else windows
 
 
-def _jpegs_per_tick(stream: Stream, ticks_per_second: float) -> Iterator[list[list[bytes]]]:
-    """Encode a stream, and group its frames by the ticks of a slower clock. A frame has one JPEG per region."""
+def _jpegs_per_tick(stream: Stream, ticks_per_second: float) -> Iterator[list[bytes]]:
+    """Encode a stream, and group its frames by the ticks of a slower clock."""
     quality = stream.frame_format.jpeg_quality
     ratio = stream.fps / ticks_per_second
     for tick in itertools.count():
-        frames = list(itertools.islice(stream.crops, math.ceil((tick + 1) * ratio) - math.ceil(tick * ratio)))
+        frames = list(itertools.islice(stream.frames, math.ceil((tick + 1) * ratio) - math.ceil(tick * ratio)))
         if not frames:
             return
-        yield [[simplejpeg.encode_jpeg_yuv_planes(*planes, quality) for planes in crops] for crops in frames]
+        yield [simplejpeg.encode_jpeg_yuv_planes(*planes, quality) for planes in frames]
 
 
 def _all_windows(streams: Sequence[Stream], length: int, step: int, cover_end: bool) -> Generator[Window, None, None]:
     fps = streams[0].fps
     all_ticks = zip(*(_jpegs_per_tick(stream, fps) for stream in streams), strict=False)
-    recent: deque[tuple[list[list[bytes]], ...]] = deque(maxlen=length)
+    recent: deque[tuple[list[bytes], ...]] = deque(maxlen=length)
 
     def window(end: int) -> Window:
         videos = {}
         for position, stream in enumerate(streams):
-            frames = [frame for tick in recent for frame in tick[position]]
-            regions = zip(*frames, strict=True)
-            videos[stream] = [JpegVideo.from_jpegs(jpegs, stream.fps, stream.frame_format.fps) for jpegs in regions]
+            jpegs = [jpeg for tick in recent for jpeg in tick[position]]
+            videos[stream] = JpegVideo.from_jpegs(jpegs, stream.fps, stream.frame_format.fps)
         return Window(videos, end / fps)
 
     with ExitStack() as stack:
         for stream in streams:
-            stack.callback(stream.crops.close)
+            stack.callback(stream.frames.close)
         count = 0
         for count, tick in enumerate(all_ticks, 1):
             recent.append(tick)

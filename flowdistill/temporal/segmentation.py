@@ -4,7 +4,6 @@ Labels are bool arrays (T, C) without a background column. MS-TCN has one class 
 metrics. With overlaps, a frame is correct if all its classes are, and the edit score orders segments by their start.
 """
 
-import math
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
@@ -130,18 +129,3 @@ def edit_score(predicted: np.ndarray, truth: np.ndarray) -> float:
         distances = np.concatenate([[row], np.minimum(distances[1:] + 1, distances[:-1] + (truth != label))])
         distances = np.minimum.accumulate(distances - steps) + steps
     return float(1 - distances[-1] / max(len(predicted), len(truth), 1))
-
-
-def cohen_kappa(confusion: np.ndarray) -> float:
-    """Compute Cohen's kappa (Cohen 1960) from a confusion matrix (C, C) of counts or durations.
-
-    The result is NaN if both raters only ever use the same single category.
-
-    Examples:
-        >>> cohen_kappa(np.array([[3, 1], [1, 3]]))
-        0.5
-    """
-    joint = confusion / confusion.sum()
-    observed = np.trace(joint)
-    by_chance = joint.sum(axis=0) @ joint.sum(axis=1)
-    return math.nan if math.isclose(by_chance, 1) else float((observed - by_chance) / (1 - by_chance))

@@ -1,13 +1,11 @@
 """Represent class probabilities over time and convert them to events. This module does not import torch."""
 
-from collections.abc import Callable
 from dataclasses import dataclass, replace
 from typing import Self
 
 import numpy as np
 
 from flowdistill.temporal.events import Event, Span, is_within
-from flowdistill.temporal.observation import Observation
 from flowdistill.temporal.segmentation import segments
 from pipeline_lib.datasets.reserved_labels import BACKGROUND
 
@@ -16,11 +14,10 @@ from pipeline_lib.datasets.reserved_labels import BACKGROUND
 class Timeline:
     """The predicted class probabilities at each moment of a video.
 
-    All times are in seconds, as a video player shows them. To count bouts, pass timelines to
-    :meth:`StudyResults.from_timelines`.
+    All times are in seconds, as a video player shows them.
 
     Attributes:
-        video: The path of the video, or of the first of several consecutive files.
+        video: The path of the video.
         classes: Class names. A model that was trained on events also has ``background``.
         probabilities: float32 (T, num_classes). Row i covers the time from ``start + i / fps`` to the next row.
         unfamiliar: bool (T,), true where the video is unlike the training data and predictions are less reliable.
@@ -29,12 +26,9 @@ class Timeline:
         multi_label: Whether events may overlap.
         threshold: The minimum probability of an event. A lower threshold finds more events, but also raises more
             false alarms. A tuple gives a separate threshold for each class.
-        region: The name of the region of the frame, or empty for the whole frame.
         missing: The spans in which the camera delivered no new image. No events are predicted there, and the
             probabilities should be ignored.
         point_classes: The classes whose events have no duration.
-        colors: The color of each of ``event_classes`` in ``flowdistill review``.
-        observation: The files, trial, subject and sheet columns that a prediction was made for.
         warning: As in :class:`Prediction`.
         has_familiarity: Whether the model detects unfamiliar video. If it does not, ``unfamiliar`` is all false.
 
@@ -52,11 +46,8 @@ class Timeline:
     start: float = 0.0
     multi_label: bool = False
     threshold: float | tuple[float, ...] = 0.5
-    region: str = ""
     missing: tuple[Span, ...] = ()
     point_classes: tuple[str, ...] = ()
-    observation: Observation | None = None
-    colors: tuple[str, ...] = ()
     warning: str = ""
     has_familiarity: bool = True
 
@@ -74,13 +65,6 @@ class Timeline:
     def event_classes(self) -> list[str]:
         """The names of all classes except ``background``."""
         return [name for name in self.classes if name != BACKGROUND]
-
-    @property
-    def name(self) -> str:
-        """The video and its region, for messages and headings."""
-        if self.observation:
-            return self.observation.title
-        return f"{self.video} ({self.region})" if self.region else self.video
 
     @property
     def is_missing(self) -> np.ndarray:
@@ -169,11 +153,6 @@ class Timeline:
         for values, column in zip(interpolated, columns, strict=True):
             values += column.take(previous_rows)
         return replace(self, probabilities=interpolated[:-1].T, unfamiliar=interpolated[-1] > 0.5, fps=fps)
-
-    def map_paths(self, convert: Callable[[str], str]) -> Self:
-        """Return a copy in which ``convert`` has been applied to the path of every video file."""
-        observation = self.observation and replace(self.observation, files=tuple(map(convert, self.observation.files)))
-        return replace(self, video=convert(self.video), observation=observation)
 
     def crop(self, span: Span) -> Self:
         """Return a timeline with only the rows whose center falls within ``span``."""

@@ -1,6 +1,6 @@
-"""Deinterlace, rotate, crop and scale PyAV's frames, with the filters that the frames stage runs in ffmpeg.
+"""Deinterlace, rotate and scale PyAV's frames, with the filters that the frames stage runs in ffmpeg.
 
-This file needs only PyAV, NumPy, OpenCV and ``timing.py``, because an export ships it.
+This file needs only PyAV, NumPy and OpenCV, because an export ships it.
 """
 
 import itertools
@@ -14,11 +14,7 @@ import av
 import cv2
 import numpy as np
 
-from pipeline_lib.video.timing import VideoError
-
 T = TypeVar("T")
-Box: TypeAlias = tuple[int, int, int, int]
-"""Left, top, width and height, in pixels of the frame as a player shows it."""
 Planes: TypeAlias = tuple[np.ndarray, np.ndarray, np.ndarray]
 """Full-range uint8 Y (H, W), U and V (⌈H/2⌉, ⌈W/2⌉), as in JPEG."""
 _Filter: TypeAlias = tuple[str, str | None]
@@ -178,24 +174,15 @@ class Display:
         self.size = size[::-1] if ("transpose", None) in self._upright else size
 
     def converter(
-        self, box: Box | None, short_side: int, square: bool, normalize_contrast: bool
+        self, short_side: int, square: bool, normalize_contrast: bool
     ) -> Callable[[av.VideoFrame], av.VideoFrame]:
-        """Build a function that rotates, crops and scales a frame as the frames stage does, and returns YUV 4:2:0."""
+        """Build a function that rotates and scales a frame as the frames stage does, and returns YUV 4:2:0."""
         filters = list(self._upright)
-        full_width, full_height = self.size
-        left, top, width, height = box or (0, 0, *self.size)
-        if min(left, top) < 0 or left + width > full_width or top + height > full_height:
-            raise VideoError(f"the region {box} lies outside the frame of {full_width} × {full_height} pixels")
-        if box:
-            # In fractions, because stored pixels may not be square, and a stream may change its resolution.
-            columns = f"x=round(iw*{left}/{full_width}):w=round(iw*{width}/{full_width})"
-            rows = f"y=round(ih*{top}/{full_height}):h=round(ih*{height}/{full_height})"
-            filters.append(("crop", f"{columns}:{rows}:exact=1"))
         if self._unused_bits:
             filters.append(("lut", ":".join(f"c{plane}=val*{2**self._unused_bits}" for plane in range(3))))
 
-        divisor = max(min(width, height), short_side)
-        width, height = (short_side if square else int(side * short_side / divisor + 0.5) for side in (width, height))
+        divisor = max(min(self.size), short_side)
+        width, height = (short_side if square else int(side * short_side / divisor + 0.5) for side in self.size)
         # The fast path of swscale darkens frames that it shrinks a lot.
         flags = "bicubic" if short_side >= 64 else "bicubic+accurate_rnd+full_chroma_int"
         scale = f"w={width}:h={height}:flags={flags}"

@@ -50,9 +50,7 @@ class Track:
             self.fps = stored_fps(source.min_fps or source.fps, frame_format.fps, frame_format.decimate)
         self._format = frame_format
         self._source = source
-        self._convert = display.converter(
-            None, frame_format.short_side, frame_format.square, frame_format.normalize_contrast
-        )
+        self._convert = display.converter(frame_format.short_side, frame_format.square, frame_format.normalize_contrast)
 
     def add(self, frame: av.VideoFrame, position: int, end: float) -> None:
         """Drop, keep or repeat the source's frame at ``position``, which is shown until ``end`` seconds."""

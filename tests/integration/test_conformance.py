@@ -21,7 +21,7 @@ from model_card import run_script
 from scipy.special import expit, softmax
 from small_fit import CLASSES, flowdistill, square_frames, write_video
 
-from flowdistill import Predictor, Region, UserError, load_model
+from flowdistill import Predictor, UserError, load_model
 from flowdistill.__main__ import main
 from flowdistill.runs.distill_folder import DistillFolder
 from pipeline_lib.models.io import load_weights, save_weights
@@ -214,8 +214,8 @@ def test_a_timeline_and_a_stream_classify_each_action_of_a_recording(model: Mode
     # The student's contrast normalization adapts over time, so it differs a little between a clip and a recording.
     np.testing.assert_allclose(streamed, evaluated(model), atol=0.1 if model.kind == "student" else 1e-3)
 
-    outputs = [f"--output=out{suffix}" for suffix in (".boris", ".vtt", ".html", ".mp4")]
-    events = model.table(video, "--timeline", "--every", SECONDS, *outputs, "--probabilities=p.csv", "--summary=s.csv")
+    outputs = [f"--output=out{suffix}" for suffix in (".vtt", ".html", ".mp4")]
+    events = model.table(video, "--timeline", "--every", SECONDS, *outputs, "--probabilities=p.csv")
     assert all(Path(option.partition("=")[2]).stat().st_size for option in outputs)
     assert "warning" not in events and all(events["unfamiliar"]) == (model.kind == "fit")
     frames = pd.read_csv("p.csv")
@@ -251,14 +251,13 @@ def test_sound_that_outlasts_the_frames_is_not_taken_for_damage(model: Model) ->
         assert model.predictor.timeline(path, every=SECONDS).warning
 
 
-def test_regions_are_scored_separately_and_missing_time_is_not(model: Model) -> None:
-    write_video(Path("both.mp4"), np.concatenate([recording(1), recording(0)], axis=2))
-    ffmpeg("-i", "both.mp4", "-vf", "select='not(between(n,24,35))'", "-fps_mode", "passthrough", "-qp", 0, "gap.mp4")
-    regions = [Region("left", 0, 0, 96, 72), Region("right", 96, 0, 96, 72)]
-    _, right = model.predictor.timelines("gap.mp4", regions, every=SECONDS)
+def test_missing_time_is_not_scored(model: Model) -> None:
+    write_video(Path("all.mp4"), recording(0))
+    ffmpeg("-i", "all.mp4", "-vf", "select='not(between(n,24,35))'", "-fps_mode", "passthrough", "-qp", 0, "gap.mp4")
+    timeline = model.predictor.timeline("gap.mp4", every=SECONDS)
 
-    np.testing.assert_allclose(right.probabilities[0], evaluated(model)[0], atol=1e-3)
-    assert right.missing == ((1.6, 2.4),) and not right.active[24:36].any() and not right.warning
+    np.testing.assert_allclose(timeline.probabilities[0], evaluated(model)[0], atol=1e-3)
+    assert timeline.missing == ((1.6, 2.4),) and not timeline.active[24:36].any() and not timeline.warning
 
 
 @once_per_kind

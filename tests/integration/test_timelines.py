@@ -16,7 +16,7 @@ import pandas as pd
 import pytest
 from small_fit import flowdistill, write_video
 
-from flowdistill import FitResult, Region, load_model
+from flowdistill import FitResult, load_model
 from flowdistill.inference.video import open_stream
 from pipeline_lib.video.ffmpeg import ffmpeg_executable
 
@@ -61,13 +61,9 @@ def test_one_recording_is_split_by_time_and_only_annotated_time_is_scored(folder
 
 
 def test_predictions_use_playback_time_and_are_valid_labels(folder: Path) -> None:
-    outputs = (
-        "-o out/events.csv -o out/a.mp4 -o out/a.html -o out/a.boris -o out/a.vtt --summary out/summary.csv --bin 44"
-    )
+    outputs = "-o out/events.csv -o out/a.mp4 -o out/a.html -o out/a.vtt"
     flowdistill(folder, "predict", "run", "late.mp4", "--timeline", *outputs.split())
     assert_finds_the_events(folder / "out/events.csv")
-    summary = pd.read_csv(folder / "out/summary.csv").groupby("label").sum()
-    assert list(summary["bouts"]) == [6, 6] and list(summary["total_seconds"]) == pytest.approx([18, 18], abs=3)
     with av.open(folder / "out/a.mp4") as video:
         assert video.streams.video[0].frames == 15 * 88
     flowdistill(folder, "fit", "out/events.csv", "-o", "again", "--backbone", "none", "--dry-run")
@@ -100,31 +96,18 @@ def test_a_stream_and_the_script_of_the_export_agree_with_the_timeline(folder: P
     assert unfamiliar.all()
 
 
-def test_tiled_videos_give_the_same_timelines_as_separate_videos_and_a_gap_has_no_event(
-    folder: Path, caplog: pytest.LogCaptureFixture
-) -> None:
-    def ffmpeg(arguments: str) -> None:
-        subprocess.run([ffmpeg_executable(), "-v", "error", *arguments.split()], cwd=folder, check=True)
-
-    for name, start in {"a": 0, "b": 7}.items():
-        gap = r"select=not(between(t\,9\,14))"
-        ffmpeg(f"-ss {start} -t 16 -i silent.mp4 -vf {gap} -fps_mode passthrough -qp 0 {name}.mp4")
-    ffmpeg("-i a.mp4 -i b.mp4 -filter_complex hstack -fps_mode passthrough -qp 0 both.mp4")
+def test_a_gap_has_no_event(folder: Path) -> None:
+    arguments = r"-v error -t 16 -i silent.mp4 -vf select=not(between(t\,9\,14)) -fps_mode passthrough -qp 0 gap.mp4"
+    subprocess.run([ffmpeg_executable(), *arguments.split()], cwd=folder, check=True)
     predictor = load_model(folder / "run", device="cpu")
-    regions = [Region("a", 0, 0, 96, 72), Region("b", 96, 0, 96, 72)]
 
-    streamed = list(predictor.stream(folder / "both.mp4", regions=regions))
-    for tile, label in zip(predictor.timelines(folder / "both.mp4", regions), ["fall", "rise"], strict=True):
-        assert [event.label for event in tile.events] == [label]
-        assert tile.events == predictor.timeline(folder / f"{tile.region}.mp4").events
-        np.testing.assert_allclose(tile.missing, [(9, 14)], atol=0.1)
-        steps = [step for step in streamed if step.region == tile.region]
-        assert steps[4].labels[0][0] == label
-        assert [int(step.second) for step in steps if step.missing] == [9, 10, 11, 12, 13]
+    timeline = predictor.timeline(folder / "gap.mp4")
+    assert [event.label for event in timeline.events] == ["fall"]
+    np.testing.assert_allclose(timeline.missing, [(9, 14)], atol=0.1)
 
-    assert "--region" not in caplog.text
-    predictor.timeline(folder / "both.mp4")
-    assert "--region" in caplog.text
+    steps = list(predictor.stream(folder / "gap.mp4", every=1))
+    assert steps[4].labels[0][0] == "fall"
+    assert [int(step.second) for step in steps if step.missing] == [9, 10, 11, 12, 13]
 
 
 def test_an_interrupted_timeline_resumes(folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -178,22 +161,3 @@ def test_a_refit_with_overlapping_labels_decodes_nothing(folder: Path) -> None:
     flowdistill(folder, "fit", "events.csv", "-o", "run", "--backbone", "none")
     assert before and stored() == before
     assert pd.read_csv(folder / "run/held_out.csv")["label"].value_counts()["move"] == len(EVENTS)
-
-
-def test_each_region_is_trained_on_its_own_labels(folder: Path) -> None:
-    # Upside down, the right half falls while the left one rises.
-    tiles = "-v error -t 44 -i silent.mp4 -filter_complex split[a][b];[b]vflip[c];[a][c]hstack arenas.mp4"
-    subprocess.run([ffmpeg_executable(), *tiles.split()], cwd=folder, check=True)
-    left = pd.DataFrame(EVENTS[:6], columns=["label", "start", "end"]).assign(path="arenas.mp4", region="left")
-    left[["start", "end"]] -= LATE
-    right = left.assign(region="right", label=left["label"].map({"rise": "fall", "fall": "rise"}))
-    labels = pd.concat([left, right])
-    labels.to_csv(folder / "arenas.csv", index=False)
-
-    regions = ["--region", "left=0,0,96,72", "--region", "right=96,0,96,72"]
-    flowdistill(folder, "fit", "arenas.csv", "-o", "arenas", "--backbone", "none", *regions)
-    flowdistill(folder, "predict", "arenas", "arenas.mp4", "--timeline", "-o", "found.csv")
-
-    found = pd.read_csv(folder / "found.csv").query("label != 'background'").sort_values(["region", "start"])
-    np.testing.assert_array_equal(found[["region", "label"]], labels[["region", "label"]])
-    np.testing.assert_allclose(found[["start", "end"]], labels[["start", "end"]], atol=0.6)

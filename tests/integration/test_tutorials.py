@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -13,7 +14,6 @@ import numpy as np
 import pandas as pd
 import pytest
 from documents import REPOSITORY, blocks
-from playwright.sync_api import sync_playwright
 
 from flowdistill import FitResult, load_model
 from flowdistill.__main__ import main
@@ -71,7 +71,7 @@ def test_recordings_are_not_divided_and_every_frame_gets_probabilities(recording
         num_frames = sum(1 for _ in video.decode(video=0))
     frames, events = (pd.read_csv(recordings / name) for name in ("frames.csv", "predicted.csv"))
     assert len(frames) == num_frames
-    assert list(events) == ["path", "label", "start", "end", "score", "unfamiliar", "region"]
+    assert list(events) == ["path", "label", "start", "end", "score", "unfamiliar"]
     config = load_model(recordings / "run").config
     for label, threshold in zip(config.classes, config.thresholds, strict=True):
         inside = sum(
@@ -124,15 +124,25 @@ def test_a_timm_backbone_gives_features(recordings: Path, tmp_path: Path) -> Non
     assert np.load(tmp_path / "long.npy").shape == (1, 512 + 128)
 
 
-def test_a_click_in_the_ethogram_seeks(recordings: Path) -> None:
+CLICK = """<script>
+const player = document.querySelector("video");
+const firstRow = document.querySelector(".timeline svg");
+const click = () => {
+  const box = firstRow.getBoundingClientRect();
+  firstRow.dispatchEvent(new MouseEvent("click", {clientX: box.left + 0.75 * box.width}));
+  document.title = `position ${player.currentTime / player.duration}`;
+};
+player.readyState ? click() : player.addEventListener("loadedmetadata", click);
+</script>"""
+
+
+def test_a_click_in_the_timeline_seeks(recordings: Path) -> None:
     if not (chromium := shutil.which("chromium")):
         pytest.skip("no `chromium` on PATH, and pip cannot install one: apt-get install chromium")
-    with sync_playwright() as playwright:
-        page = playwright.chromium.launch(executable_path=chromium).new_page()
-        page.goto((recordings / "timeline.html").as_uri())
-        page.wait_for_function("document.querySelector('video').readyState > 0")
-        row = page.locator(".ethogram svg").first
-        row.click(position={"x": 0.75 * row.bounding_box()["width"], "y": 5})
-        assert page.eval_on_selector("video", "video => video.currentTime / video.duration") == pytest.approx(
-            0.75, abs=0.01
-        )
+    page = recordings / "clicked.html"
+    page.write_text((recordings / "timeline.html").read_text("utf-8") + CLICK, "utf-8")
+
+    options = ["--headless", "--no-sandbox", "--virtual-time-budget=10000", "--dump-dom"]
+    document = subprocess.check_output([chromium, *options, page.as_uri()], encoding="utf-8")
+    (position,) = re.findall(r"<title>position (.*?)</title>", document)
+    assert float(position) == pytest.approx(0.75, abs=0.01)

@@ -14,8 +14,7 @@ import simplejpeg
 from flowdistill.encoders.base import Encoders, encoder_record, limited_threads
 from flowdistill.encoders.rows import Arrays, RowWriter
 from flowdistill.encoders.store import content_digest, feature_attributes, stored_features
-from flowdistill.frames.joined_files import ObservationReader
-from flowdistill.frames.sliding_windows import Timing, per_region, read_windows
+from flowdistill.frames.sliding_windows import Timing, VideoReader, read_windows
 from flowdistill.frames.views import View, resize, sample_views, tone_curve
 from flowdistill.runs.layout import RunLayout
 from flowdistill.runs.spec import EncoderOptions, EncoderRecord, FeatureRequest, Footage
@@ -124,7 +123,7 @@ class Embedder:
         """Compute and store features. An unfinished recording resumes after its last stored block.
 
         Args:
-            requests: Requests for any number of clips, or for the regions of one recording.
+            requests: Requests for any number of clips, or for the encoders of one recording.
             on_step: Called after each window of a recording.
 
         Returns:
@@ -198,34 +197,31 @@ class Embedder:
                 raise UserError(f"{file} changed while `fit` was running. Run it again once the file is complete.")
 
     def _embed_recording(self, requests: Sequence[FeatureRequest], on_step: Callable[[], None]) -> None:
-        """Encode the sliding windows of all requested regions of a recording, which is decoded only once."""
+        """Encode the sliding windows of a recording, which is decoded only once for all encoders."""
         encoders = self._encoders
         footage = requests[0].footage
         sampling = requests[0].encoder
         views = encoders.views_of(request.encoder.name for request in requests)
-        boxes = list(dict.fromkeys(request.footage.box for request in requests))
         writers = [self._writer(request) for request in requests]
         first = min(writer.num_rows for writer in writers)
 
         self._check_content(requests)
         with _decoding(footage):
-            video = ObservationReader(footage.files, self._resources.decoder_threads, boxes, footage.start, footage.end)
+            video = VideoReader(as_path(footage.files[0]), self._resources.decoder_threads)
 
-        def read() -> Generator[tuple[Arrays, ...], None, None]:
+        def read() -> Generator[Arrays, None, None]:
             assert sampling.window is not None
             with _decoding(footage):
                 yield from read_windows(video, sampling.frame_format, sampling.window, views, first)
 
         with closing(read()) as windows:
-            for step, regions in enumerate(per_region(encoders.encode_windows, windows, len(boxes)), first):
+            for step, features in enumerate(encoders.encode_windows(windows), first):
                 for request, writer in zip(requests, writers, strict=True):
                     if step == writer.num_rows:
-                        features = regions[boxes.index(request.footage.box)]
                         specs = encoders.features[request.encoder.name]
                         writer.append({spec.name: features[spec.name] for spec in specs})
                 on_step()
 
         self._check_content(requests)
         for request, writer in zip(requests, writers, strict=True):
-            timing = video.timings[boxes.index(request.footage.box)]
-            writer.finish(feature_attributes(encoders.features[request.encoder.name], timing))
+            writer.finish(feature_attributes(encoders.features[request.encoder.name], video.timing))

@@ -59,7 +59,7 @@ def exploration(tmp_path_factory):
 
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore::flowdistill.DataWarning")
-def test_a_behavior_that_is_defined_by_a_place_is_found_in_files_streams_regions_and_exports(exploration, tmp_path):
+def test_a_behavior_that_is_defined_by_a_place_is_found_in_files_streams_and_exports(exploration, tmp_path):
     model = exploration.model
     assert model.config.window == 0.5
     frames, is_exploring = wander(9, 20 * FPS)
@@ -69,10 +69,6 @@ def test_a_behavior_that_is_defined_by_a_place_is_found_in_files_streams_regions
     streamed = list(model.stream(frames, fps=FPS, every=0.125))
     expected = np.interp([prediction.second for prediction in streamed], timeline.times, timeline.probabilities[:, 1])
     assert np.mean(np.abs([prediction.probabilities[1] for prediction in streamed] - expected)) < 0.1
-
-    two_arenas = write_video(tmp_path / "two.mp4", np.concatenate([wander(8, 20 * FPS)[0], frames], axis=2))
-    (right,) = model.timelines(two_arenas, regions=[("right", 160, 0, 160, 120)])
-    assert segmental_f1([right.active], [is_exploring[:, None]], 0.5) > 0.8
 
     model.export(tmp_path)
     script = re.findall(r"```python\n(.*?)```", (tmp_path / "README.md").read_text("utf-8"), re.DOTALL)[1]

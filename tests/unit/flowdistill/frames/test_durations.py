@@ -3,7 +3,7 @@
 from pathlib import Path
 
 import pytest
-from study_files import write_recording
+from known_models import clock_frames, record
 
 from flowdistill.frames import durations
 from pipeline_lib.video import probe_pool
@@ -11,13 +11,13 @@ from pipeline_lib.video import probe_pool
 
 def test_a_stored_probe_is_reused_until_the_video_changes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(durations, "private_folder", lambda: tmp_path)
-    video = tmp_path / "a.mp4"
+    video = tmp_path / "a.mkv"
 
     def seconds_in_new_process() -> float | None:
         durations._probe_cache.cache_clear()
         return durations.probe_duration(str(video)).seconds
 
-    write_recording(video, 0, seconds=2)
+    record(video, clock_frames(20))
     assert seconds_in_new_process() == 2
     [stored] = tmp_path.glob("probes/*")
     with monkeypatch.context() as patch:
@@ -26,5 +26,5 @@ def test_a_stored_probe_is_reused_until_the_video_changes(tmp_path: Path, monkey
 
     stored.write_text("damaged")
     assert seconds_in_new_process() == 2
-    write_recording(video, 0, seconds=3)
+    record(video, clock_frames(30))
     assert seconds_in_new_process() == 3

@@ -1,4 +1,4 @@
-"""Test missing time and region cropping on encoded recordings."""
+"""Test missing time and orientation on encoded recordings."""
 
 import subprocess
 from pathlib import Path
@@ -7,14 +7,12 @@ import numpy as np
 import pytest
 from video_corpus import Video, corpus
 
-from flowdistill.frames.joined_files import ObservationReader
 from flowdistill.frames.reader import open_video, to_rgb
 from flowdistill.frames.sliding_windows import VideoReader
 from pipeline_lib.config.data import FrameFormat
 from pipeline_lib.video.decode import DecodingOptions, decode_video
 from pipeline_lib.video.ffmpeg import ffmpeg_executable
 from pipeline_lib.video.probe import probe_file
-from pipeline_lib.video.timing import VideoError
 
 DROP = r"select=not(between(t\,5\,8.95))"
 
@@ -63,17 +61,16 @@ def test_damaged_video_counts_as_missing_until_the_next_keyframe(tmp_path: Path)
 
 
 @pytest.mark.parametrize("display", ["-display_rotation 90", "-display_rotation 270 -display_hflip", "-display_vflip"])
-def test_regions_are_cropped_from_the_upright_frame_before_scaling(tmp_path: Path, display: str) -> None:
+def test_frames_are_upright_as_ffmpeg_shows_them(tmp_path: Path, display: str) -> None:
     path = tmp_path / "turned.mp4"
     source = record(tmp_path / "a.mp4", "-t 1")
     subprocess.run([ffmpeg_executable(), "-v", "error", *display.split(), "-i", source, "-c", "copy", path], check=True)
-    arguments = ["-v", "error", "-vf", "format=gray,crop=20:16:3:5", "-f", "rawvideo", "-"]
+    arguments = ["-v", "error", "-vf", "format=gray", "-f", "rawvideo", "-"]
     expected = np.frombuffer(subprocess.check_output([ffmpeg_executable(), "-i", path, *arguments]), np.uint8)
 
-    crops = [to_rgb(crop)[..., 0] for _, crop in open_video(str(path)).planes(15, 16, [None, (3, 5, 20, 16)])]
-    np.testing.assert_allclose(np.array(crops, float), expected.reshape(15, 16, 20), atol=1)
-    with pytest.raises(VideoError):
-        next(open_video(str(path)).planes(15, 16, [(40, 40, 20, 20)]))
+    frames = [to_rgb(planes)[..., 0] for planes in open_video(str(path)).planes(15, 48)]
+    shape = (15, 192, 48) if "rotation" in display else (15, 48, 192)
+    np.testing.assert_allclose(np.array(frames, float), expected.reshape(shape), atol=1)
 
 
 HEVC = "-c:v libx265 -x265-params log-level=none:b-adapt=0:bframes=3:pools=1"
@@ -99,19 +96,11 @@ def test_skipping_unused_frames_does_not_change_the_sampled_frames(
 ) -> None:
     path = record(tmp_path / name, f"-frames:v 60 {options}")
     for num_threads, fps in [(1, 7.5), (2, 5), (2, 6.1)]:
-        expected = [to_rgb(crop) for (crop,) in open_video(str(path)).planes(fps, 48)]
+        expected = [to_rgb(planes) for planes in open_video(str(path)).planes(fps, 48)]
         np.testing.assert_array_equal(list(VideoReader(path, num_threads).frames(fps, FrameFormat())), expected)
 
     with VideoReader(path, 1).open(fps=5) as reader:
         assert (len(list(reader.frames)) < 60) == can_skip
-
-
-@pytest.mark.parametrize("start", [0.1, 2.2, 2.29])
-def test_skipping_follows_the_clock_of_a_trial_across_files(tmp_path: Path, start: float) -> None:
-    files = [record(tmp_path / "a.mp4", "-frames:v 61 -b_strategy 0")] * 2
-    every_frame = list(ObservationReader(files, 1, start=start).frames(15, FrameFormat()))
-    sampled = list(ObservationReader(files, 2, start=start).frames(5, FrameFormat()))
-    np.testing.assert_array_equal(sampled, every_frame[::3])
 
 
 def hdr_video(transfer: str, primaries: str) -> Video:

@@ -13,11 +13,11 @@ from known_models import FORMAT, FPS, clock_frames, record
 from plugin_state import forget_plugins
 from scipy.special import expit, logit
 
-from flowdistill import HeadOptions, Observation, Region, UserError, load_model
+from flowdistill import HeadOptions, UserError, load_model
 from flowdistill.__main__ import main
 from flowdistill.encoders import rows
 from flowdistill.encoders.base import encoder_record
-from flowdistill.encoders.store import feature_attributes, observed_footage, stored_features
+from flowdistill.encoders.store import feature_attributes, recording_footage, stored_features
 from flowdistill.frames.sliding_windows import Timing
 from flowdistill.inference import adapters, features, hmm
 from flowdistill.inference.encoder_plugins import load_encoder_plugins
@@ -46,8 +46,6 @@ SHORT_WINDOW = 0.8
 ONSET = 3.0
 UNFAMILIAR_AFTER = 4.4
 FRAMES = clock_frames(64)
-REGIONS = [Region("forward", 0, 0, 48, 32), Region("backward", 48, 0, 48, 32)]
-TWO_ARENAS = np.concatenate([FRAMES, FRAMES[::-1]], axis=2)
 
 both_kinds = pytest.mark.parametrize("finds_events", [False, True])
 
@@ -96,7 +94,7 @@ def assert_shows(probabilities, seconds):
 def store_features(model, video, seconds, timing):
     """Give a model a run in which the cached features of a video are ``seconds``, whatever the video shows."""
     model.adapter.layout = RunLayout(video.parent / "run")
-    request = FeatureRequest(footage=observed_footage(Observation(video)), encoder=model.config.encoders["probe"])
+    request = FeatureRequest(footage=recording_footage(str(video)), encoder=model.config.encoders["probe"])
     writer = rows.RowWriter(stored_features(model.adapter.layout, request).path)
     for second in seconds:
         writer.append({FEATURE.name: np.float16([second])})
@@ -145,9 +143,7 @@ def test_unsupported_options_are_refused(clock_model, tmp_path):
         "timeline": lambda: detector.predict(FRAMES[:4]),
         "too few": lambda: detector.features(FRAMES[:1]),
         "window": lambda: detector.stream(FRAMES, window=2),
-        "own name": lambda: detector.stream(FRAMES, regions=[REGIONS[0]] * 2),
-        "stream": lambda: detector.timelines(list(FRAMES)),
-        "regions": lambda: detector.timelines([Observation("a.mkv")], REGIONS),
+        "stream": lambda: detector.timeline(list(FRAMES)),
         "--window": lambda: features.Extractor([detector], 4, 2.0, False, "cpu", 1),
         "PyTorch": lambda: detector.export(tmp_path / "export", pytorch=True),
         "backbone": lambda: load_model(tmp_path, backbone="other"),
@@ -173,36 +169,23 @@ def test_only_video_that_differs_greatly_from_training_gets_a_warning(clock_mode
         assert bool(adapter.limits.check(VideoProperties(**{check: value}))) == (value in unusual), value
 
 
-def test_a_stream_warns_about_the_region_with_an_unusual_shape(clock_model, caplog):
+def test_a_stream_warns_once_about_an_unusual_shape(clock_model, caplog):
     model = clock_model(aspect_ratios=(1.5, 2.0))
-    list(model.stream(TWO_ARENAS[:32], regions=[REGIONS[0], Region("both", 0, 0, 96, 32)]))
+    list(model.stream(np.tile(FRAMES[:32], (1, 1, 2, 1))))
     (message,) = caplog.messages
-    assert re.search(r"both\D+3\.00.*2\.50", message)
+    assert re.search(r"3\.00.*2\.50", message)
 
 
 @both_kinds
-def test_a_timeline_uses_playback_time_in_each_region(clock_model, finds_events, tmp_path, caplog):
-    video = record(tmp_path / "a.mkv", TWO_ARENAS, delay=15)
-    forward, backward = clock_model(finds_events).timelines(
-        video, REGIONS, window=None if finds_events else SHORT_WINDOW
-    )
-    assert (forward.region, backward.region, forward.video) == ("forward", "backward", str(video))
-    assert (forward.start, forward.seconds) == pytest.approx((1.5, 7.9))
-    assert [event[:3] for event in forward.events] == [("late", 1.5 + ONSET, 7.9)]
-    assert forward.unfamiliar_spans == [(1.5 + UNFAMILIAR_AFTER, 7.9)]
-    assert re.search(r"forward\D+2\D+6 s", caplog.text)
-
-    seconds = forward.times[24:38] - 1.5
-    assert_shows(forward.probabilities[24:38], seconds)
-    assert_shows(backward.probabilities[24:38], 6.4 - seconds)
-
-
-@both_kinds
-def test_a_trial_that_spans_two_files_keeps_the_clock_of_the_first(clock_model, finds_events, tmp_path):
-    files = record(tmp_path / "a.mkv", FRAMES[:25]), record(tmp_path / "b.mkv", FRAMES[25:])
-    timeline = clock_model(finds_events).timeline(Observation(files, start=1.2, end=4.4))
-    assert (timeline.video, timeline.start, timeline.observation.offsets) == (str(files[0]), 1.2, (0, 2.5))
-    assert [event[1:3] for event in timeline.events] == [(ONSET, 4.4)]
+def test_a_timeline_uses_playback_time(clock_model, finds_events, tmp_path, caplog):
+    video = record(tmp_path / "a.mkv", FRAMES, delay=15)
+    timeline = clock_model(finds_events).timeline(video, window=None if finds_events else SHORT_WINDOW)
+    assert timeline.video == str(video)
+    assert (timeline.start, timeline.seconds) == pytest.approx((1.5, 7.9))
+    assert [event[:3] for event in timeline.events] == [("late", 1.5 + ONSET, 7.9)]
+    assert timeline.unfamiliar_spans == [(1.5 + UNFAMILIAR_AFTER, 7.9)]
+    assert re.search(r"a\.mkv\D+2\D+6 s", caplog.text)
+    assert_shows(timeline.probabilities[24:38], timeline.times[24:38] - 1.5)
 
 
 @both_kinds
@@ -234,17 +217,16 @@ def test_a_classifier_skips_stream_windows_with_more_than_a_quarter_missing(cloc
 
 
 @pytest.mark.parametrize(("every", "interval"), [(0.1, 0.4), (1.2, 1.2)])
-def test_a_detector_streams_the_centers_of_its_steps_in_each_region(clock_model, every, interval, monkeypatch):
+def test_a_detector_streams_the_centers_of_its_steps(clock_model, every, interval, monkeypatch):
     # The stream must outlast the history.
     monkeypatch.setattr(adapters, "_HISTORY_STEPS", 12)
     monkeypatch.setattr(adapters.hmm, "WARM_UP_SECONDS", 0)
-    predictions = list(clock_model(finds_events=True).stream(TWO_ARENAS, every=every, regions=REGIONS))
+    predictions = list(clock_model(finds_events=True).stream(FRAMES, every=every))
     seconds = np.arange(0.2, 6.4, interval)
-    assert [prediction.second for prediction in predictions] == pytest.approx(seconds.repeat(2))
-    assert [prediction.region for prediction in predictions] == ["forward", "backward"] * len(seconds)
+    assert [prediction.second for prediction in predictions] == pytest.approx(seconds)
 
     for prediction in predictions:
-        shown = prediction.second if prediction.region == "forward" else 6.4 - prediction.second
+        shown = prediction.second
         assert (prediction.num_frames, prediction.unfamiliar) == (16, shown > UNFAMILIAR_AFTER)
         if WINDOW < shown < 6.4 - WINDOW:
             assert_shows(prediction.probabilities, shown)
@@ -257,10 +239,10 @@ def test_a_detector_has_the_documented_latency(clock_model):
     assert 0 <= now - (first.second + 2.5 * WINDOW) < WINDOW / 4
 
 
-def test_a_detector_marks_the_steps_in_a_gap_as_missing_in_every_region(clock_model, tmp_path):
-    video = record(tmp_path / "a.mkv", TWO_ARENAS[:28], dropped=range(10, 18))
-    predictions = clock_model(finds_events=True).stream(video, every=0.4, regions=REGIONS)
-    assert [prediction.second for prediction in predictions if prediction.missing] == pytest.approx([1, 1, 1.4, 1.4])
+def test_a_detector_marks_the_steps_in_a_gap_as_missing(clock_model, tmp_path):
+    video = record(tmp_path / "a.mkv", FRAMES[:28], dropped=range(10, 18))
+    predictions = clock_model(finds_events=True).stream(video, every=0.4)
+    assert [prediction.second for prediction in predictions if prediction.missing] == pytest.approx([1, 1.4])
 
 
 def test_windows_that_a_live_stream_skips_get_the_scores_of_the_next_one(clock_model, monkeypatch):
@@ -271,21 +253,20 @@ def test_windows_that_a_live_stream_skips_get_the_scores_of_the_next_one(clock_m
     assert_shows([predictions[step].probabilities for step in (5, 6, 8)], [3.0, 3.0, 3.4])
 
 
-def test_an_interrupted_timeline_resumes_in_each_region(clock_model, tmp_path, monkeypatch):
+def test_an_interrupted_timeline_resumes(clock_model, tmp_path, monkeypatch):
     monkeypatch.setattr(rows, "BLOCK_ROWS", 2)
     model = clock_model(finds_events=True)
-    video = record(tmp_path / "a.mkv", TWO_ARENAS[:28])
-    expected = [timeline.probabilities for timeline in model.timelines(video, REGIONS, cache=tmp_path)]
-    first, second = (rows.StoredRows(path) for path in tmp_path.glob("*/*.npz") if "-" not in path.name)
-    for path in (first.path, first.block_path(2), second.path):
+    video = record(tmp_path / "a.mkv", FRAMES[:28])
+    expected = model.timeline(video, cache=tmp_path).probabilities
+    (stored,) = (rows.StoredRows(path) for path in tmp_path.glob("*/*.npz") if "-" not in path.name)
+    for path in (stored.path, stored.block_path(2)):
         path.unlink()
 
     calls = []
     model.model.heads.register_forward_hook(lambda *_: calls.append(1))
     for _ in range(2):
-        resumed = model.timelines(video, REGIONS, cache=tmp_path)
-        np.testing.assert_array_equal([timeline.probabilities for timeline in resumed], expected)
-        assert len(calls) == 3 * len(REGIONS)
+        np.testing.assert_array_equal(model.timeline(video, cache=tmp_path).probabilities, expected)
+        assert len(calls) == 3
 
 
 def test_a_renamed_training_clip_is_classified_from_its_cached_features(clock_model, tmp_path):

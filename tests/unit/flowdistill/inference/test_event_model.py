@@ -20,18 +20,18 @@ from flowdistill.fitting.run_state import current_encoders
 pytestmark = pytest.mark.filterwarnings("ignore::flowdistill.DataWarning")
 
 FPS = 15
-BOUTS = [(2.2, 4.8), (7.4, 9.6), (12.0, 15.2), (17.6, 19.8), (22.2, 24.6), (27.0, 29.4)]
-NEW_BOUTS = [(2.2, 5.2), (8.8, 11.2)]
+EVENTS = [(2.2, 4.8), (7.4, 9.6), (12.0, 15.2), (17.6, 19.8), (22.2, 24.6), (27.0, 29.4)]
+NEW_EVENTS = [(2.2, 5.2), (8.8, 11.2)]
 """These boundaries are 0.2 s from the nearest edge of a step."""
 
 
-def render(bouts: list[tuple[float, float]], seconds: int, speed_in_bouts: int = 0, room: int = 0) -> np.ndarray:
-    """Render a noisy scene with a strip that moves down, except that it has ``speed_in_bouts`` during the bouts."""
+def render(events: list[tuple[float, float]], seconds: int, speed_in_events: int = 0, room: int = 0) -> np.ndarray:
+    """Render a noisy scene with a strip that moves down, except that it has ``speed_in_events`` during the events."""
     rng = np.random.default_rng(room)
     texture = cv2.resize(rng.integers(10, 245, (12, 16, 3), dtype=np.uint8), (96, 72))
     speeds = np.full(FPS * seconds, 2)
-    for start, end in bouts:
-        speeds[round(FPS * start) : round(FPS * end)] = speed_in_bouts
+    for start, end in events:
+        speeds[round(FPS * start) : round(FPS * end)] = speed_in_events
 
     frames = np.stack([texture] * len(speeds))
     for frame, shift in zip(frames, speeds.cumsum(), strict=True):
@@ -39,47 +39,47 @@ def render(bouts: list[tuple[float, float]], seconds: int, speed_in_bouts: int =
     return frames + rng.integers(0, 8, (*frames.shape[:3], 1), dtype=np.uint8)
 
 
-def fit(folder: Path, speed_in_bouts: int) -> flowdistill.FitResult:
-    write_video(folder / "train.mp4", render(BOUTS, 32, speed_in_bouts))
-    write_video(folder / "new.mp4", render(NEW_BOUTS, 14, speed_in_bouts))
-    labels = pd.DataFrame(BOUTS, columns=["start", "end"]).assign(path=str(folder / "train.mp4"), label="bout")
+def fit(folder: Path, speed_in_events: int) -> flowdistill.FitResult:
+    write_video(folder / "train.mp4", render(EVENTS, 32, speed_in_events))
+    write_video(folder / "new.mp4", render(NEW_EVENTS, 14, speed_in_events))
+    labels = pd.DataFrame(EVENTS, columns=["start", "end"]).assign(path=str(folder / "train.mp4"), label="event")
     return flowdistill.fit(labels, folder / "run", folds=2, cores=1)
 
 
 @pytest.fixture(scope="module")
 def freezing(tmp_path_factory):
-    return fit(tmp_path_factory.mktemp("freezing"), speed_in_bouts=0)
+    return fit(tmp_path_factory.mktemp("freezing"), speed_in_events=0)
 
 
 @pytest.fixture(scope="module")
 def reversing(tmp_path_factory):
-    return fit(tmp_path_factory.mktemp("reversing"), speed_in_bouts=-2)
+    return fit(tmp_path_factory.mktemp("reversing"), speed_in_events=-2)
 
 
-def predicted_bouts(result: flowdistill.FitResult) -> list[tuple[float, float]]:
+def predicted_events(result: flowdistill.FitResult) -> list[tuple[float, float]]:
     timeline = result.model.timeline(result.run.parent / "new.mp4")
     assert not timeline.unfamiliar.any()
     return [(event.start, event.end) for event in timeline.events]
 
 
 def test_freezing_is_detected_at_sub_step_resolution_without_running_a_network(freezing):
-    np.testing.assert_allclose(predicted_bouts(freezing), NEW_BOUTS, atol=0.14)
+    np.testing.assert_allclose(predicted_events(freezing), NEW_EVENTS, atol=0.14)
     assert set(freezing.model.model.encoders.modules) == {"change", "scene", "silhouettes"}
     assert read_results(freezing.weights).models["changed pixels"]["accuracy"] > 0.95
 
 
 @pytest.mark.slow
 def test_a_change_of_direction_is_found_by_the_heads_but_not_by_the_baseline(reversing):
-    np.testing.assert_allclose(predicted_bouts(reversing), NEW_BOUTS, atol=0.5)
+    np.testing.assert_allclose(predicted_events(reversing), NEW_EVENTS, atol=0.5)
     assert "change" not in reversing.model.config.encoders
     assert read_results(reversing.weights).models["changed pixels"]["accuracy"] < 0.75
 
 
 @pytest.mark.slow
 def test_a_movement_that_the_heads_recognize_is_not_reduced_to_a_threshold(tmp_path):
-    results = read_results(fit(tmp_path, speed_in_bouts=-4).weights)
+    results = read_results(fit(tmp_path, speed_in_events=-4).weights)
     assert results.models["changed pixels"]["accuracy"] > 0.9
-    assert results.threshold_weights == {"bout": 0}
+    assert results.threshold_weights == {"event": 0}
 
 
 def test_a_stream_labels_each_step_at_its_center(freezing):
@@ -110,7 +110,7 @@ def test_only_the_time_after_a_large_change_of_scene_is_unfamiliar(freezing, cha
 
 @pytest.mark.slow
 def test_the_onnx_export_of_a_threshold_model_agrees_with_predict(freezing, tmp_path):
-    frames = render(NEW_BOUTS, 20)
+    frames = render(NEW_EVENTS, 20)
     frames[14 * FPS :] = CHANGES["night_mode"](frames[14 * FPS :])
     write_video(tmp_path / "video.mp4", frames)
     freezing.model.export(tmp_path)
@@ -136,7 +136,7 @@ def test_unfamiliar_time_is_reported_in_seconds(freezing, tmp_path, caplog):
 
 
 def test_features_over_time_equal_the_training_features(freezing, tmp_path):
-    video = write_video(tmp_path / "start.mp4", render(BOUTS, 32)[: 10 * FPS])
+    video = write_video(tmp_path / "start.mp4", render(EVENTS, 32)[: 10 * FPS])
     assert main(["features", str(freezing.run), str(video), "--stride", "5", "-o", str(tmp_path / "out")]) == 0
 
     stored = flowdistill.RunFeatures(freezing.run)

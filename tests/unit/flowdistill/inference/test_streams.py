@@ -22,7 +22,7 @@ import pytest
 from known_models import FORMAT, FPS, clock_frames, color_meter, record
 from small_tree import HEIGHT, WIDTH, make_run, training_spec
 
-from flowdistill import Region, UserError, load_model
+from flowdistill import UserError, load_model
 from flowdistill.__main__ import main
 from flowdistill.inference import video
 from flowdistill.inference.prediction import Prediction
@@ -74,10 +74,10 @@ def test_the_time_of_a_window_survives_dropped_frames() -> None:
     with camera(r"select=not(between(n\,30\,49))") as stream:
         windows = list(sliding_windows([replace(stream, is_live=False)], round(stream.fps / 2), round(stream.fps)))
     assert [window.second for window in windows] == pytest.approx([0.5, 1.5, 2.5, 3.5], abs=0.1)
-    levels = [video[-1].mean() for window in windows for (video,) in window.videos.values()]
+    levels = [video[-1].mean() for window in windows for video in window.videos.values()]
     # The second window ends in the gap, which is filled with a neighboring frame.
     np.testing.assert_allclose(np.delete(levels, 1), [60, 140, 180], atol=6)
-    np.testing.assert_allclose(stream.reader.missing, [[(1.2, 2)]], atol=0.05)
+    np.testing.assert_allclose(stream.reader.missing, [(1.2, 2)], atol=0.05)
 
 
 @pytest.mark.slow
@@ -196,7 +196,7 @@ def watch_camera(clock: Clock, script: list[float | None], reconnect: float) -> 
         if skew is None:
             raise StreamError("refused")
         connection = SimpleNamespace(start_time=clock.time() + skew)
-        yield Stream(iter(()), FPS, FORMAT, None, [""], is_live=True, connection=connection)
+        yield Stream(iter(()), FPS, FORMAT, None, is_live=True, connection=connection)
 
     def predict(_: Stream) -> Iterator[Prediction]:
         for second in (3, 6):
@@ -204,7 +204,7 @@ def watch_camera(clock: Clock, script: list[float | None], reconnect: float) -> 
             yield Prediction(("a",), np.ones(1), 1, 8, second)
 
     with pytest.raises(StreamError, match="refused"):
-        predictions.extend(watch(connect, predict, [Prediction.blank(("a",), "")], 3, reconnect))
+        predictions.extend(watch(connect, predict, Prediction.blank(("a",)), 3, reconnect))
     return predictions, attempts
 
 
@@ -265,17 +265,17 @@ def test_a_network_stream_is_live_and_keeps_its_rate_size_and_gaps(encoded: byte
     with serving(encoded) as address, open_stream(address, 0, FORMAT) as stream:
         assert (stream.is_live, stream.fps, stream.reader.size) == (True, FPS, (48, 32))
         assert list(sliding_windows([stream], 6, 4))[-1].second == 3
-    np.testing.assert_allclose(stream.missing(0), [(1.2, 2.6)])
+    np.testing.assert_allclose(stream.missing, [(1.2, 2.6)])
     # All frames arrived at once, so the last one had the shortest delay.
     assert stream.time_of_day(2.9).timestamp() == pytest.approx(clock.EPOCH, abs=0.01)
 
 
 @pytest.mark.usefixtures("clock")
-def test_the_predictions_during_an_outage_name_their_region(encoded: bytes) -> None:
+def test_the_predictions_during_an_outage_are_missing(encoded: bytes) -> None:
     predictions = []
     with serving(encoded) as address, pytest.raises(StreamError):
-        predictions.extend(color_meter().stream(address, regions=[Region("left", 0, 0, 32, 32)], reconnect=4))
-    assert (predictions[-1].region, predictions[-1].missing) == ("left", True)
+        predictions.extend(color_meter().stream(address, reconnect=4))
+    assert predictions[-1].missing
     assert predictions[-1].second - predictions[-2].second == pytest.approx(1)
 
 

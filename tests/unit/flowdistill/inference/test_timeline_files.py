@@ -1,6 +1,5 @@
 """Test the contents of the files that `predict --timeline` writes."""
 
-import json
 from dataclasses import replace
 from pathlib import Path
 
@@ -10,12 +9,7 @@ import pytest
 from small_fit import write_video
 
 from flowdistill.inference.timeline_files import write
-from flowdistill.labels.formats import read_rows
-from flowdistill.study.measures.bouts import measure_bouts
-from flowdistill.study.measures.ethogram import Ethogram
-from flowdistill.temporal.events import Span
 from flowdistill.temporal.timeline import Timeline
-from pipeline_lib.datasets.schema import LabelNotes
 
 EVENTS = [("a<b", 1.0, 2.0), ("rest", 2.0, 2.4), ("a<b", 2.4, 4.4)]
 
@@ -39,26 +33,9 @@ def test_the_threshold_trades_missed_events_for_false_alarms(timeline: Timeline)
     assert replace(timeline, threshold=0.9).events == []
 
 
-@pytest.mark.parametrize("bin_seconds", [0.4, 1, 1.2, 2, 7])
-def test_bins_add_up_and_missing_time_has_no_events(timeline: Timeline, bin_seconds: float) -> None:
-    timeline = replace(timeline, missing=(Span(3.4, 5.0),))
-    table = measure_bouts([Ethogram.from_timeline(timeline)], bin_seconds)
-    totals = table.groupby("label")[["bouts", "total_seconds", "missing_seconds"]].sum()
-    np.testing.assert_allclose(totals, [[2, 2, 1.6], [1, 0.4, 1.6]])
-
-
 def test_a_class_named_background_may_have_a_threshold(timeline: Timeline) -> None:
     events = replace(timeline, multi_label=True, threshold=(0.1, 0.9, 0.5)).events
     assert [event[:3] for event in events] == [EVENTS[1]]
-
-
-def test_a_boris_project_toggles_each_state_and_is_read_back(timeline: Timeline, tmp_path: Path) -> None:
-    write(tmp_path / "a.boris", [timeline])
-    (observation,) = json.loads((tmp_path / "a.boris").read_text())["observations"].values()
-    assert observation["file"]["1"] == [timeline.video]
-    assert [second for second, _, label, *_ in observation["events"] if label == "a<b"] == [1, 2, 2.4, 4.4]
-    rows = read_rows(tmp_path / "a.boris", {}, LabelNotes())
-    assert {(row.label, *row.span) for row in rows if row.label in timeline.classes} == set(EVENTS)
 
 
 def test_ffmpeg_reads_the_subtitles(timeline: Timeline, tmp_path: Path) -> None:

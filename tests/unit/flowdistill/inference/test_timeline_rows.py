@@ -3,18 +3,11 @@
 from dataclasses import replace
 
 import numpy as np
-import pyarrow.parquet as pq
 import pytest
 
 from flowdistill.inference.hmm import find_unfamiliar
-from flowdistill.runs.timeline_table import read_timelines, timelines_table
-from flowdistill.study.measures.bouts import measure_bouts
-from flowdistill.study.measures.ethogram import Ethogram
 from flowdistill.temporal.events import Span
-from flowdistill.temporal.observation import Observation
 from flowdistill.temporal.timeline import Timeline
-from pipeline_lib.artifacts.checksums import CorruptFileError
-from pipeline_lib.artifacts.tables import write_table
 
 FALL = np.array([0, 0.5, 1, 0, 0, 1, 1, 1], np.float32)
 TIMELINE = Timeline(
@@ -57,20 +50,6 @@ def test_resampling_and_cropping_keep_the_clock():
     assert list(TIMELINE.crop(Span(11.3, 12.5)).times) == [11.75, 12.25]
 
 
-def test_a_bin_counts_the_bouts_that_start_in_it_and_the_seconds_that_overlap_it():
-    table = measure_bouts([Ethogram.from_timeline(TIMELINE)], bin_seconds=3)
-    rows = table[["bin_end", "bouts", "total_seconds", "mean_seconds", "unfamiliar_seconds", "missing_seconds"]]
-    np.testing.assert_array_equal(rows, [[3, 2, 1.5, 1, 0.5, 0], [4, 0, 0.5, np.nan, 0, 0.5]])
-
-
-def test_a_stored_timeline_is_read_back(tmp_path):
-    timeline = replace(TIMELINE, region="left", point_classes=("fall",))
-    write_table(tmp_path / "timelines.parquet", timelines_table([timeline]))
-    (stored,) = read_timelines(tmp_path / "timelines.parquet")
-    np.testing.assert_equal(vars(stored), vars(timeline))
-    assert (stored.name, TIMELINE.name) == ("a.mp4 (left)", "a.mp4")
-
-
 @pytest.mark.parametrize(
     ("first", "end", "score", "is_flagged"),
     [
@@ -102,22 +81,3 @@ def test_exclusive_classes_pool_their_probability_against_the_background():
     assert timeline.events == [("attack", 0, 0.25, 0.35), ("rest", 0.25, 0.5, 0.5)]
     assert replace(timeline, fps=8.0, start=0.0004, point_classes=("rest",)).events[1].start == 0.188
     assert len(timeline.resample(fps=4, duration=0.01).times) == 1
-
-
-def test_the_files_of_an_observation_are_moved_and_stored_with_the_timeline(tmp_path):
-    timeline = replace(TIMELINE, observation=Observation(("a.mp4", "b.mp4"), name="trial 3"))
-    write_table(tmp_path / "timelines.parquet", timelines_table([timeline.map_paths("new/{}".format)]))
-    (stored,) = read_timelines(tmp_path / "timelines.parquet")
-    assert (stored.name, stored.video, stored.observation.files) == ("trial 3", "new/a.mp4", ("new/a.mp4", "new/b.mp4"))
-
-
-def test_stored_probabilities_are_verified(tmp_path):
-    path = tmp_path / "timelines.parquet"
-    write_table(path, timelines_table([TIMELINE, TIMELINE.crop(Span(11.3, 12.5))]))
-    assert [len(timeline.times) for timeline in read_timelines(path)] == [len(TIMELINE.times), 2]
-
-    changed = replace(TIMELINE, probabilities=TIMELINE.probabilities[::-1])
-    table = timelines_table([changed, TIMELINE.crop(Span(11.3, 12.5))])
-    pq.write_table(table.replace_schema_metadata(pq.read_metadata(path).metadata), path)
-    with pytest.raises(CorruptFileError, match="probabilities"):
-        read_timelines(path)
