@@ -244,7 +244,7 @@ def student_lead(datasets: Sequence[pd.DataFrame], other: str) -> Difference:
     differences = []
     for videos in datasets:
         differences.append(paired_difference(videos["student"].to_numpy(), videos[other].to_numpy(), videos["group"]))
-    return Difference.of_splits(differences).clipped_at(np.mean([videos[other].mean() for videos in datasets]))
+    return Difference.of_splits(differences)
 
 
 def table_rows(media: Path, run: str) -> dict[str, list[pd.DataFrame]]:

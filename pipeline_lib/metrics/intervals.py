@@ -6,7 +6,7 @@ predictions. ``Difference`` compares two experiments with a jackknife, over all 
 
 import math
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Any, NamedTuple
 
@@ -82,8 +82,8 @@ class Estimate:
     value: float
     draws: dict[int, np.ndarray]
 
-    def interval(self, lowest: float = 0.0, highest: float = 1.0) -> Interval:
-        """Return Student's interval with the bootstrap's standard error, cut to [``lowest``, ``highest``].
+    def interval(self, lowest: float = 0.0) -> Interval:
+        """Return Student's interval with the bootstrap's standard error, cut to [``lowest``, 1].
 
         It is the wider of those over groups and over videos, since a few groups can agree by chance. Percentiles would
         not do for so few: they cannot reach beyond the best and the worst group.
@@ -93,7 +93,7 @@ class Estimate:
             if num_units > 1:
                 error = np.nanstd(draws) * math.sqrt(num_units / (num_units - 1))
                 margin = max(margin, float(stdtrit(num_units - 1, 0.975) * error))
-        return Interval(self.value, max(lowest, self.value - margin), min(highest, self.value + margin))
+        return Interval(self.value, max(lowest, self.value - margin), min(1.0, self.value + margin))
 
 
 def bootstrap(statistic: Statistic, groups: np.ndarray) -> Estimate:
@@ -110,7 +110,7 @@ def bootstrap(statistic: Statistic, groups: np.ndarray) -> Estimate:
 def paired_interval(first: Estimate, second: Estimate) -> Interval:
     """Return first − second of two models that were evaluated on the same videos, in the same order."""
     draws = {num_units: draws - second.draws[num_units] for num_units, draws in first.draws.items()}
-    return Estimate(first.value - second.value, draws).interval(-second.value, 1 - second.value)
+    return Estimate(first.value - second.value, draws).interval(lowest=-1.0)
 
 
 class ResampledGroups(NamedTuple):
@@ -197,7 +197,6 @@ class Difference:
         degrees: degrees of freedom of ``error``.
         num_splits: number of splits averaged.
         limit: largest possible magnitude of the difference, to which the CI is clipped; 1 for a metric in [0, 1].
-        reference: the second experiment's metric, if the CI is clipped to the gains that are possible from there.
     """
 
     gains: np.ndarray = field(repr=False)
@@ -210,7 +209,6 @@ class Difference:
     degrees: float
     num_splits: int
     limit: float
-    reference: float | None = None
 
     @classmethod
     def of_splits(cls, splits: "Sequence[Difference]") -> "Difference":
@@ -232,13 +230,6 @@ class Difference:
             num_splits=len(splits),
             limit=max(split.limit for split in splits),
         )
-
-    def clipped_at(self, reference: float) -> "Difference":
-        """Clip the CI of a bounded metric, so that adding it to the second experiment's value stays within the bounds.
-
-        This treats that value as exact, so it is meant for display next to it. It never changes the significance.
-        """
-        return self if math.isinf(self.limit) else replace(self, reference=reference)
 
     @cached_property
     def mean(self) -> float:
@@ -281,14 +272,12 @@ class Difference:
     @property
     def low(self) -> float:
         """Lower end of the 95% CI."""
-        lowest = -self.limit if self.reference is None else min(self.mean, -self.reference)
-        return max(lowest, self.mean - math.hypot(self.video_margin, self.replicate_margin))
+        return max(-self.limit, self.mean - math.hypot(self.video_margin, self.replicate_margin))
 
     @property
     def high(self) -> float:
         """Upper end of the 95% CI."""
-        highest = self.limit if self.reference is None else max(self.mean, self.limit - self.reference)
-        return min(highest, self.mean + math.hypot(self.video_margin, self.replicate_margin))
+        return min(self.limit, self.mean + math.hypot(self.video_margin, self.replicate_margin))
 
     @property
     def over(self) -> str:

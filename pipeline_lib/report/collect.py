@@ -198,8 +198,7 @@ def _compare(first: Result, second: Result, groups: dict[str, str]) -> Compariso
     presentation = load_presentation(first.task)
     try:
         per_split = [presentation.difference(split, groups) for split in replicates_by_split(first, second)]
-        reference = second.mean(primary_column(second).name)
-        return Comparison(first, second, Difference.of_splits(per_split).clipped_at(reference))
+        return Comparison(first, second, Difference.of_splits(per_split))
     except UserError as error:
         return Comparison(first, second, None, str(error))
 

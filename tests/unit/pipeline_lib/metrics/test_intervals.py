@@ -214,13 +214,13 @@ def test_interval_bounds_are_rounded_outward():
 
 
 @pytest.mark.parametrize(("num_first", "num_second"), [(50, 26), (49, 48), (0, 3), (50, 50), (30, 20)])
-def test_a_gain_never_implies_an_impossible_accuracy(num_first: int, num_second: int) -> None:
+def test_the_interval_of_a_gain_is_symmetric_even_next_to_a_perfect_score(num_first: int, num_second: int) -> None:
+    # The second accuracy is an estimate too, so the true gain can exceed the room that it seems to leave.
     videos = np.arange(50)
     first, second = videos < num_first, videos < num_second
-    difference = difference_of_videos(first[None].astype(float), second[None].astype(float), limit=1.0)
-    clipped = difference.clipped_at(second.mean())
-    implied = second.mean() + np.array([clipped.low, clipped.high])
-    assert implied == pytest.approx(np.clip(second.mean() + np.array([difference.low, difference.high]), 0, 1))
+    gain = (num_first - num_second) / 50
 
+    difference = difference_of_videos(first[None].astype(float), second[None].astype(float), limit=1.0)
     interval = paired_interval(accuracy(first, videos), accuracy(second, videos))
-    assert -second.mean() <= interval.low <= interval.value <= interval.high <= 1 - second.mean()
+    for low, high in [(difference.low, difference.high), (interval.low, interval.high)]:
+        assert high - gain == pytest.approx(gain - low) and high > gain
