@@ -74,6 +74,36 @@ def test_the_children_of_a_pools_workers_end_with_the_caller(tmp_path: Path, sto
         wait_until(lambda: has_exited(child), 30)
 
 
+# This regular expression backtracks for ever, and holds the GIL meanwhile.
+HOLD_THE_GIL = "import os, re; print(os.getpid(), flush=True); re.match('(a+)+b', 'a' * 100)"
+# This starts a message that it never finishes, as a worker does that is stopped while it sends a large result.
+SEND_HALF_A_RESULT = """
+import os, time
+from multiprocessing.connection import Connection
+send = Connection._send
+def send_header(self, data):
+    send(self, bytes(data[:5]))
+    print(os.getpid(), flush=True)
+    time.sleep(600)
+Connection._send = send_header
+"""
+
+
+@pytest.mark.parametrize("task", [HOLD_THE_GIL, SEND_HALF_A_RESULT], ids=["holding the GIL", "sending a result"])
+def test_ctrl_c_stops_a_pool_whatever_its_worker_is_doing(tmp_path: Path, task: str) -> None:
+    if task == SEND_HALF_A_RESULT and platforms.IS_WINDOWS:
+        pytest.skip("The pipes of Windows carry whole messages.")
+    use_pool = (
+        "import sys, timeit; from functools import partial; from pipeline_lib.utils.process_pool import map_unordered; "
+        "list(map_unordered(partial(timeit.timeit, number=1), [sys.argv[1]], 1, int))"
+    )
+    with in_terminal([sys.executable, "-c", use_pool, task], tmp_path) as caller:
+        worker = psutil.Process(int(caller.stdout.readline()))
+        press_ctrl_c(caller)
+        caller.wait(30)
+        assert has_exited(worker)
+
+
 def test_a_write_waits_until_a_reader_closes_the_file(tmp_path: Path) -> None:
     path = tmp_path / "table.csv"
     write_bytes(path, b"old\n")
