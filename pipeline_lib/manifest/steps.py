@@ -404,7 +404,9 @@ def group_and_split(
         if drawn:
             fraction = held_out_sizes(drawn, num_folds)[0] / len(drawn)
             how = f"{num_folds} folds" if num_folds > 1 else f"{fraction:.0%} held out"
-            summary.append(f"{counted(len(drawn), 'video')} in {counted(num_groups, 'group')}, {how}.")
+            is_cut = not dataset.format_entry.often_pretrimmed and any(video.trim for video in drawn)
+            unit = "segment" if is_cut else "video"
+            summary.append(f"{counted(len(drawn), unit)} in {counted(num_groups, 'group')}, {how}.")
         if labeled and num_groups < max(num_folds, 2) and (num_folds > 1 or dataset.validation_fraction):
             grouping.doubt = f"There are too few groups to fill every validation subset. {grouping.doubt}".strip()
 

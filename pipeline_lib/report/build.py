@@ -45,7 +45,8 @@ from pipeline_lib.report.results_table import result_tables
 from pipeline_lib.report.terminal import model_commands
 from pipeline_lib.report.training_inputs import TrainingInputs, training_inputs
 from pipeline_lib.tasks.files import NUM_NEIGHBORS
-from pipeline_lib.utils.suggestions import suggest
+from pipeline_lib.utils.errors import counted
+from pipeline_lib.utils.suggestions import suggest, without_program_path
 from pipeline_lib.utils.text import load_template
 
 DATA_FILES = ("page.html.j2", "base.html.j2", "page.css")
@@ -69,11 +70,12 @@ def _render_plots(report: Report) -> dict[str, list[tuple[Markup, str]]]:
     return by_section
 
 
-def _score_tile(results: Sequence[Result], names_protocol: bool) -> SummaryTile:
+def _score_tile(results: Sequence[Result], names_protocol: bool, unit: str) -> SummaryTile:
     """Summarize the primary metric of one result, or its range over all values of a sweep."""
     result = results[0]
     column = primary_column(result)
-    detail = f"{result.family if len(results) > 1 else result.name} on {result.num_videos} videos of {result.dataset}"
+    name = result.family if len(results) > 1 else result.name
+    detail = f"{name} on {counted(result.num_videos, unit)} of {result.dataset}"
     if names_protocol:
         detail += f", {result.protocol}"
     if len(result.replicates) > 1:
@@ -162,7 +164,7 @@ def _comparison_tile(
 def _tiles(report: Report, inputs: Mapping[str, TrainingInputs]) -> list[SummaryTile]:
     """Build the summary tiles: the main model's score, its gain over the baseline, and the checks of the split."""
     has_protocols = len({result.protocol for result in report.results}) > 1
-    tiles = [_score_tile(report.sweep_of(result), has_protocols) for result in report.headlines[:1]]
+    tiles = [_score_tile(report.sweep_of(result), has_protocols, report.unit) for result in report.headlines[:1]]
 
     families = group_by(report.comparisons, attrgetter("first.family", "second.family", "first.protocol"))
     for entries in list(families.values())[:1]:
@@ -176,12 +178,14 @@ def _tiles(report: Report, inputs: Mapping[str, TrainingInputs]) -> list[Summary
     return tiles
 
 
-def _commands(report: Report) -> list[str]:
+def _commands(report: Report, summary: DistillationSummary | None) -> list[str]:
     """Suggest what to run next."""
     target = report.spec.target
     commands = [suggest("results", target)]
     if report.results:
         commands.append(suggest("results", target, "--output", "results.csv"))
+    if summary is not None:
+        return [*model_commands(report, summary.recommended.result), *commands]
     for result in report.headlines:
         if TASKS[result.task].has_logits:
             return [*model_commands(report, result), *commands]
@@ -222,6 +226,7 @@ def _provenance(report: Report) -> tuple[list[tuple[str, str, str]], list[dict[s
     return [(*key, ", ".join(sorted(stages))) for key, stages in sorted(versions.items())], rows
 
 
+@without_program_path()
 def page(
     report: Report,
     motion_galleries: Sequence[Gallery] = (),
@@ -249,7 +254,7 @@ def page(
         summary=summary,
         tiles=[] if summary else _tiles(report, inputs),
         training_inputs=inputs,
-        commands=_commands(report),
+        commands=_commands(report, summary),
         suggest=suggest,
         papers=paper_views(report),
         tables=tables,

@@ -59,6 +59,8 @@ class DatasetSummary:
     groups: dict[str, str]
     """Video id → group, for the videos that have one."""
     findings: list[Finding]
+    has_segments: bool = False
+    """Whether the samples are segments of longer videos, rather than whole files."""
 
 
 def primary_column(result: Result) -> MetricColumn:
@@ -128,6 +130,12 @@ class Report:
     """Nearest-neighbor retrieval metrics."""
     inputs: list[Path] = field(default_factory=list)
     """The files that were read."""
+
+    @property
+    def unit(self) -> str:
+        """What the report calls a sample: ``segment`` if they are cut from longer videos, and otherwise ``video``."""
+        has_segments = {dataset.has_segments for dataset in self.datasets.values()}
+        return "segment" if has_segments == {True} else "video"
 
     def result(self, name: str, protocol: str | None = None) -> Result | None:
         """Return an experiment's result under ``protocol`` (default: its first), or None."""
@@ -241,7 +249,8 @@ def read_dataset(
     """
     summary = read_summary(layout.summary(name))
     hint = f"the manifest of {name} has to be built first"
-    table = read_table(layout.manifest(name), ["id", f"subset_{split}", "group", "status", "reason"], hint).to_pandas()
+    columns = ["id", f"subset_{split}", "group", "start", "status", "reason"]
+    table = read_table(layout.manifest(name), columns, hint).to_pandas()
     table = table.rename(columns={f"subset_{split}": "subset"}).sort_values("id")
 
     owner = shard_owner(layout, name)
@@ -277,6 +286,8 @@ def read_dataset(
         split=split,
         groups={id: group for id, group in zip(table["id"], table["group"], strict=True) if group},
         findings=findings,
+        # Kinetics also lists times, but its files are already trimmed.
+        has_segments=summary.format != "kinetics" and "start" in table and bool(table["start"].notna().any()),
     )
 
 

@@ -1,10 +1,11 @@
-"""Summarize a distillation: the accuracy and inference time of each model, a conclusion, and the caveats to it."""
+"""Summarize a distillation: which model to deploy, the accuracy and inference time of each, and the caveats."""
 
 import math
 import textwrap
 from collections.abc import Iterator
 from dataclasses import dataclass
 from functools import cached_property
+from typing import NamedTuple
 
 from pipeline_lib.artifacts.checksums import read_checked_json
 from pipeline_lib.config.distillations import DEFAULT_MODEL, ENSEMBLES, SWEPT_KEY
@@ -23,6 +24,15 @@ _FEW_GROUPS = 5
 """With fewer groups, an interval is very wide, or says nothing about other groups."""
 _MIN_NOTABLE_WEIGHT = 0.1
 """Below this weight, a member hardly changes the student's predictions."""
+_NEGLIGIBLE_GAIN = 0.05
+"""Two models count as about equally accurate only if the CI of their difference rules out a larger gain or loss."""
+
+
+class Caveat(NamedTuple):
+    """A fact that changes how the result should be read. If it ``needs_action``, the result cannot be trusted yet."""
+
+    text: str
+    needs_action: bool = False
 
 
 @dataclass(frozen=True)
@@ -101,6 +111,19 @@ class DistillationSummary:
         comparison = self.rows[DEFAULT_MODEL].gain
         return comparison.difference if comparison else None
 
+    @property
+    def _test_set(self) -> str:
+        # Official splits can share videos, which a comparison counts once.
+        num_videos = (self._student_gain or self.student).num_videos
+        return counted(num_videos, f"held-out {self.report.unit}")
+
+    def _score(self, row: ModelRow) -> str:
+        return self.column.format(row.result.mean(self.column.name))
+
+    def _is_at_chance(self, row: ModelRow) -> bool:
+        presentation = load_presentation(row.result.task)
+        return all(presentation.is_at_chance(replicate.metrics) for replicate in row.result.replicates)
+
     def _comparison(self, result: Result, other: str) -> Comparison | None:
         for comparison in self.report.comparisons:
             if comparison.first is result and comparison.second.name == self.report.spec.models.get(other):
@@ -122,7 +145,7 @@ class DistillationSummary:
     @property
     def header(self) -> list[str]:
         """The column titles of ``cells``."""
-        return ["model", "", "flow", f"{self.metric} %", "vs. baseline (95% CI)", "ms/video"]
+        return ["model", "", "flow", f"{self.metric} %", "vs. baseline (95% CI)", f"ms/{self.report.unit}"]
 
     @property
     def cells(self) -> list[list[str]]:
@@ -130,17 +153,14 @@ class DistillationSummary:
         cells = []
         for row in self.rows.values():
             flow = "yes" if row.needs_flow else "no"
-            score = self.column.format(row.result.mean(self.column.name))
             time = "–" if math.isnan(row.milliseconds) else f"{row.milliseconds:,.0f}"
-            cells.append([row.name, row.description, flow, score, _interval_text(row.gain), time])
+            cells.append([row.name, row.description, flow, self._score(row), _interval_text(row.gain), time])
         return cells
 
     @property
     def legend(self) -> str:
         """What the gain and the time were measured on."""
-        # Official splits can share videos, which a comparison counts once.
-        num_videos = (self._student_gain or self.student).num_videos
-        text = f"Evaluated on {counted(num_videos, 'held-out video')}."
+        text = f"Evaluated on {self._test_set}."
         baseline = self.timings["networks"].get(self.report.spec.models["baseline"])
         if baseline is None:
             return text
@@ -148,97 +168,147 @@ class DistillationSummary:
         device = self.timings["device"]
         return f"{text} Times are for {device}, with any flow and {decoding:,.0f} ms of decoding."
 
+    @cached_property
+    def recommended(self) -> ModelRow:
+        """The model to deploy, which is the student unless one of its members is significantly better on its own.
+
+        Simply taking the best row would select a model by the noise of the test set.
+        """
+        better = []
+        for member in ENSEMBLES[DEFAULT_MODEL]:
+            if _direction(self._comparison(self.student, member)) < 0:
+                better.append(self.rows[member])
+        return max(better, key=lambda row: row.result.mean(self.column.name), default=self.rows[DEFAULT_MODEL])
+
+    @property
+    def headline(self) -> str:
+        """One sentence that says which model to deploy, and how accurate it is."""
+        if self.report.spec.is_trial:
+            return "Do not deploy these models: this was only a trial with shortened trainings."
+
+        row = self.recommended
+        name = f"the {row.name}" if row.name in (DEFAULT_MODEL, "baseline") else f"`{row.name}`"
+        accuracy = f"{self._score(row)}% {self.metric}"
+        interval = row.result.interval(self.column.name)
+        if interval:
+            low, high = map(self.column.format, interval)
+            accuracy += f" (95% CI {low} to {high})"
+
+        if self._is_at_chance(row):
+            return f"Do not deploy a model yet: {name} has {accuracy}, which is not significantly above chance."
+        return f"Deploy {name}, which has {accuracy} on {self._test_set}."
+
     @property
     def conclusion(self) -> str:
-        """One sentence about the default student, which credits distillation only with a gain over the control."""
-        gain = _direction(self._comparison(self.student, "baseline"))
+        """How sure we are of the student's gain. Distillation is credited only with a gain over the control."""
+        gain = self._comparison(self.student, "baseline")
         control = self._comparison(self.student, "control")
         num_seeds = len(self.student.experiment.seeds)
         subject = f"With {counted(num_seeds, 'seed')}, the student" if num_seeds < MIN_REPLICATES else "The student"
 
-        if gain < 0:
+        if gain is None or gain.difference is None:
+            return "The student could not be compared with the baseline."
+        if _direction(gain) < 0:
             return f"{subject} is less accurate than the baseline, so distillation did not help."
-        if gain == 0:
-            return f"{subject} does not differ significantly from the baseline."
+        if _direction(gain) == 0:
+            scores = f"{self._score(self.rows[DEFAULT_MODEL])}% and the baseline {self._score(self.rows['baseline'])}%"
+            return f"{subject} has {scores}, {self._why_not_significant(gain.difference)}."
+
+        lead = f"{subject} beats the baseline by {_interval_text(gain)}"
         if control is None:
-            setting = f"`distillations: {{{self.student.dataset}: {{controls: true}}}}` to your configuration"
-            option = "--controls" if suggested_folder() else setting
-            return (
-                f"{subject} beats the baseline, but it is also larger and trains longer, so add {option} to test "
-                "whether distillation is the reason."
-            )
-        lead = _interval_text(control)
+            return f"{lead}."
         if _direction(control) > 0:
-            return f"{subject} beats the baseline, and the control by {lead}, so distillation helped."
+            return f"{lead}, and the control by {_interval_text(control)}, so distillation helped."
         return (
-            f"{subject} beats the baseline, but its gain over the control is {lead}, so this run does not show that "
+            f"{lead}, but its gain over the control is {_interval_text(control)}, so this run does not show that "
             "distillation helped."
         )
 
-    @cached_property
-    def caveats(self) -> list[str]:
-        """The facts that change how the conclusion should be read."""
-        if self.report.spec.is_trial:
-            return ["This was only a trial with shortened trainings, so the accuracies mean nothing."]
-        return [*self._training_caveats(), *self._data_caveats()]
+    def _why_not_significant(self, difference: Difference) -> str:
+        """Finish a sentence about two accuracies with the reason why their difference is not significant."""
+        if max(-difference.low, difference.high) <= _NEGLIGIBLE_GAIN:
+            return "so they are about equally accurate"
+        if difference.replicate_margin > difference.video_margin:
+            return "but the results vary too much between seeds to tell which is better"
 
-    def _training_caveats(self) -> Iterator[str]:
-        presentation = load_presentation(self.student.task)
-        at_chance = []
-        for name, row in self.rows.items():
-            if all(presentation.is_at_chance(replicate.metrics) for replicate in row.result.replicates):
-                at_chance.append(name)
+        size = counted(difference.num_videos, self.report.unit)
+        if difference.num_groups < difference.num_videos:
+            size += f" from {counted(difference.num_groups, 'group')}"
+        return f"but the test set ({size}) is too small to tell which is better"
+
+    @cached_property
+    def caveats(self) -> list[Caveat]:
+        """The facts that change how the conclusion should be read, starting with those that need action."""
+        if self.report.spec.is_trial:
+            return [Caveat("The accuracies of a trial mean nothing.")]
+        caveats = [*self._training_caveats(), *self._data_caveats()]
+        return sorted(caveats, key=lambda caveat: not caveat.needs_action)
+
+    def _training_caveats(self) -> Iterator[Caveat]:
+        beats_baseline = _direction(self.rows[DEFAULT_MODEL].gain) > 0
+        if beats_baseline and "control" not in self.rows:
+            setting = f"`distillations: {{{self.student.dataset}: {{controls: true}}}}` to your configuration"
+            option = "`--controls`" if suggested_folder() else setting
+            yield Caveat(
+                "The student is also larger than the baseline, and trains longer. To test whether distillation is "
+                f"the reason for its gain, add {option}."
+            )
+
+        at_chance = [name for name, row in self.rows.items() if self._is_at_chance(row)]
         if len(at_chance) == len(self.rows):
-            yield "No model is significantly above chance. Train longer, or evaluate on more videos."
+            advice = f"Train longer, or evaluate on more {self.report.unit}s."
+            yield Caveat(f"No model is significantly above chance. {advice}", needs_action=True)
         elif at_chance:
-            yield f"These models are not significantly above chance: {', '.join(at_chance)}."
+            yield Caveat(f"These models are not significantly above chance: {', '.join(at_chance)}.")
 
         two_phase = self.rows.get("two_phase")
         failure = stem_failure(self.report, two_phase.result.experiment) if two_phase else ""
         if failure:
-            yield failure
+            yield Caveat(failure, needs_action=True)
 
-        members = ENSEMBLES[DEFAULT_MODEL]
         weights = self.student.replicates[0].metrics.get("weights")
         if weights and min(weights) < _MIN_NOTABLE_WEIGHT:
             roles = {experiment: role for role, experiment in self.report.spec.models.items()}
             names = [roles.get(member, member) for member in self.student.experiment.members]
             shares = ", ".join(f"{name} {weight:.0%}" for name, weight in zip(names, weights, strict=True))
-            yield f"The validation videos chose these weights: {shares}."
-        better = [member for member in members if _direction(self._comparison(self.student, member)) < 0]
-        if better and not weights:
-            yield (
-                f"The student is less accurate than {' or '.join(better)} alone. The weights of its members are fitted "
-                "only if the dataset lists a `test` subset."
+            yield Caveat(f"The validation {self.report.unit}s chose these weights: {shares}.")
+        if self.recommended.name != DEFAULT_MODEL and not weights:
+            yield Caveat(
+                f"The student is less accurate than {self.recommended.name} alone. The weights of its members are "
+                "fitted only if the dataset lists a `test` subset."
             )
 
         inputs = training_inputs(self.report)
         motion, baseline = (inputs.get(self.report.spec.models[name]) for name in ("two_phase", "baseline"))
         if motion and baseline and motion.num_videos > baseline.num_videos > 0:
-            yield f"The distilled models saw {motion.num_videos:,} videos, and the others only {baseline.num_videos:,}."
+            yield Caveat(
+                f"The distilled models saw {motion.num_videos:,} {self.report.unit}s, and the others only "
+                f"{baseline.num_videos:,}."
+            )
 
-    def _data_caveats(self) -> Iterator[str]:
+    def _data_caveats(self) -> Iterator[Caveat]:
+        unit = self.report.unit
         findings = self.report.datasets[self.student.dataset].findings
         doubts = [finding for finding in findings if finding.level == "warning" and finding.check in SPLIT_CHECKS]
         if doubts:
             text = textwrap.shorten(one_line(doubts[0].found), 230, placeholder=" …")
-            yield f"{text} See the data checks in the report."
+            yield Caveat(f"{text} See the data checks in the report.", needs_action=True)
 
         difference = self._student_gain
         if difference and difference.num_groups < min(_FEW_GROUPS, difference.num_videos):
-            option = "--folds 3" if suggested_folder() else "`num_splits: 3`"
+            option = "`--folds 3`" if suggested_folder() else "`num_splits: 3`"
             can_fold = difference.num_splits == 1 and self.student.replicates[0].metrics["subset"] != "test"
             remedy = f" To evaluate on all groups, list no subsets, and use {option}." if can_fold else ""
-            yield f"The held-out videos come from only {counted(difference.num_groups, 'group')}.{remedy}"
+            yield Caveat(f"The held-out {unit}s come from only {counted(difference.num_groups, 'group')}.{remedy}")
 
         num_unusable = self.student.counts.get("listed", 0) - self.student.num_videos
         if num_unusable > 0:
-            yield f"The table leaves out {counted(num_unusable, 'held-out video')} that could not be used."
+            yield Caveat(f"The table leaves out {counted(num_unusable, f'held-out {unit}')} that could not be used.")
 
         first, *others = self.student.replicates
         if others:
             score = self.column.format(self.student.values(self.column.name)[0])
-            yield (
+            yield Caveat(
                 f"The table averages {len(others) + 1} runs. The commands use split {first.split} and seed "
                 f"{first.seed}, where the student has {score}%."
             )
@@ -246,6 +316,9 @@ class DistillationSummary:
     def text(self) -> str:
         """Format the table, the conclusion and the caveats within ``SCREEN_WIDTH`` columns."""
         lines = [self.report.spec.title, text_table(self.header, self.cells, left=(0, 1, 2))]
-        lines += [textwrap.fill(self.legend, SCREEN_WIDTH), textwrap.fill(self.conclusion, SCREEN_WIDTH)]
-        lines += [textwrap.fill(f"- {caveat}", SCREEN_WIDTH, subsequent_indent="  ") for caveat in self.caveats]
+        lines.append(textwrap.fill(self.legend, SCREEN_WIDTH))
+        lines.append(textwrap.fill(f"{self.headline} {self.conclusion}", SCREEN_WIDTH))
+        for caveat in self.caveats:
+            mark = "!" if caveat.needs_action else "-"
+            lines.append(textwrap.fill(f"{mark} {caveat.text}", SCREEN_WIDTH, subsequent_indent="  "))
         return "\n".join(lines)

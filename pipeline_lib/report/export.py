@@ -197,6 +197,6 @@ def results_file(report: Report, rows: Rows, suffix: str) -> str:
     tables = [_latex_differences(report)] if rows == "differences" else map(_latex_results, result_tables(report))
     summary = DistillationSummary.of(report)
     if summary is not None and rows == "experiments":
-        caption = " ".join([summary.legend, *summary.caveats])
+        caption = " ".join([summary.legend, *(caveat.text for caveat in summary.caveats)])
         tables = [_latex_table(summary.header, summary.cells, 3, caption), *tables]
     return "\n\n".join([r"% Requires \usepackage{booktabs}.", *tables]) + "\n"

@@ -5,7 +5,6 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from pipeline_lib.artifacts.layout import Layout
-from pipeline_lib.artifacts.manifest_summary import read_summary
 from pipeline_lib.artifacts.tables import read_table
 from pipeline_lib.config.distillations import DEFAULT_MODEL
 from pipeline_lib.config.job_specs import ReportSpec
@@ -63,7 +62,7 @@ def final_summary(
     if summary is None:
         return results_summary(spec, layout)
 
-    commands = [] if spec.is_trial else model_commands(summary.report, summary.student, videos)
+    commands = [] if spec.is_trial else model_commands(summary.report, summary.recommended.result, videos)
     commands += [suggest("results", spec.target), *more_commands]
     page = layout.report(spec.name)
     folder = suggested_folder()
@@ -85,15 +84,19 @@ def _wrap_command(command: str) -> str:
 def model_commands(report: Report, result: Result, videos: Path | None = None) -> list[str]:
     """Suggest running a result's first model, by default on a video that it was evaluated on, and exporting it."""
     replicate = result.replicates[0]
-    manifest = read_table(report.layout.manifest(result.dataset), ["id", "path", "start"]).to_pandas().set_index("id")
-    example = manifest.reindex(PredictionsFile(replicate.predictions).ids[:1], columns=["path", "start"]).dropna(axis=1)
+    manifest = read_table(report.layout.manifest(result.dataset), ["id", "path"]).to_pandas().set_index("id")
+    example = manifest.reindex(PredictionsFile(replicate.predictions).ids[:1], columns=["path"]).dropna(axis=1)
     video = example["path"].item() if "path" in example else "VIDEO"
-    # Kinetics also lists times, but its files are already trimmed.
-    is_segment = "start" in example and read_summary(report.layout.summary(result.dataset)).format != "kinetics"
+    is_segment = report.datasets[result.dataset].has_segments
 
-    model: str | Path | None = suggested_folder()
+    roles = {experiment: role for role, experiment in report.spec.models.items()}
+    folder = suggested_folder()
     options: list[str | Path] = []
-    if model is None or report.spec.is_trial or result.name != report.spec.models.get(DEFAULT_MODEL):
+    model: str | Path
+    if folder is not None and not report.spec.is_trial and result.name in roles:
+        role = roles[result.name]
+        model = folder if role == DEFAULT_MODEL else folder / role
+    else:
         model = result.name
         if report.layout.root != Path("output"):
             options += ["--root", report.layout.root]

@@ -138,9 +138,10 @@ class VideoCounts(NamedTuple):
     labeled: int
     unlabeled: int
 
-    def __str__(self) -> str:
+    def describe(self, unit: str) -> str:
+        """Format the counts, such as ``40 labeled and 160 unlabeled videos`` for the unit ``video``."""
         parts = [f"{count:,} {kind}" for kind, count in self._asdict().items() if count]
-        return f"{' and '.join(parts) or 'no'} videos"
+        return f"{' and '.join(parts) or 'no'} {unit}s"
 
 
 def _has_same_videos(layout: Layout, phase: Phase) -> bool:
@@ -211,11 +212,14 @@ def _sentences(report: Report, phase: Phase, counts: VideoCounts | None) -> Iter
         if weights is None:
             yield f"Initialized from a version of {source} that has been deleted, so its training is not described."
     if phase.steps:
-        yield f"{counted(phase.steps, 'step')} of {phase.method} on {counts or 'videos'} of {spec['dataset']}."
+        samples = counts.describe(report.unit) if counts else f"{report.unit}s"
+        yield f"{counted(phase.steps, 'step')} of {phase.method} on {samples} of {spec['dataset']}."
     for teacher in teacher_phases(report.layout, [phase]):
         modality = teacher.spec["modality"].replace("rgb", "RGB").replace("flow", "optical flow")
         teacher_counts = count_videos(report, teacher) if teacher.weights else None
-        budget = counted(teacher.steps, "step") + (f" on {teacher_counts}" if teacher_counts else "")
+        budget = counted(teacher.steps, "step") + (
+            f" on {teacher_counts.describe(report.unit)}" if teacher_counts else ""
+        )
         yield f"The teacher was {teacher.spec['experiment']} ({modality}, {budget})."
 
 

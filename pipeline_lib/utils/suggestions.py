@@ -8,7 +8,8 @@ import json
 import os
 import shlex
 import shutil
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -41,6 +42,17 @@ def remember_program(script: Path) -> None:
     on_path = shutil.which("flowdistill")
     if on_path is None or not script.samefile(on_path):
         os.environ[_PROGRAM_VARIABLE] = str(script.absolute())
+
+
+@contextmanager
+def without_program_path() -> Iterator[None]:
+    """Make suggestions say just ``flowdistill``, as those in a report must, because it is read on other machines."""
+    program = os.environ.pop(_PROGRAM_VARIABLE, None)
+    try:
+        yield
+    finally:
+        if program is not None:
+            os.environ[_PROGRAM_VARIABLE] = program
 
 
 def remember_config(configfiles: Iterable[Path], settings: Iterable[str], folder: Path | None = None) -> None:

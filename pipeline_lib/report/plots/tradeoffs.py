@@ -201,11 +201,11 @@ def inference_time(report: Report) -> list[RenderedPlot]:
             **series_style(index),
         )
     axes.set_xlim(left=0)
-    axes.set_xlabel(f"Time per video on {summary.timings['device']}, ms")
+    axes.set_xlabel(f"Time per {report.unit} on {summary.timings['device']}, ms")
     axes.set_ylabel(f"{summary.metric}, %")
     axes.legend(loc="center left", bbox_to_anchor=(1, 0.5))
-    caption = "The bars are 95% CIs over videos. Models with nearly the same time are drawn side by side."
-    return [RenderedPlot(figure, "Accuracy vs. time per video", caption)]
+    caption = f"The bars are 95% CIs over {report.unit}s. Models with nearly the same time are drawn side by side."
+    return [RenderedPlot(figure, f"Accuracy vs. time per {report.unit}", caption)]
 
 
 PLOTS = (

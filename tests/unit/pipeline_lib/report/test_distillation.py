@@ -40,19 +40,19 @@ TIMINGS = {
 Summarize = Callable[..., DistillationSummary]
 
 
-def evaluated(layout: Layout, name: str, split: int, num_correct: int) -> EvaluatedReplicate:
+def evaluated(layout: Layout, name: str, split: int, num_correct: int, num_videos: int) -> EvaluatedReplicate:
     """Write the scores of a model that is right on the first ``num_correct`` videos of a split."""
-    videos = [LabeledVideo(f"{split}/{row:03d}", "validation", (CLASSES[row % 4],)) for row in range(NUM_VIDEOS)]
-    logits = np.eye(4, dtype=np.float32)[[(row + (row >= num_correct)) % 4 for row in range(NUM_VIDEOS)]]
+    videos = [LabeledVideo(f"{split}/{row:03d}", "validation", (CLASSES[row % 4],)) for row in range(num_videos)]
+    logits = np.eye(4, dtype=np.float32)[[(row + (row >= num_correct)) % 4 for row in range(num_videos)]]
     clips = (ClipScores(np.array([0]), np.array([0]), row[None]) for row in logits)
     path = layout.scores(name, split, 0, "two_clips")
-    write_scores(path, videos, CLASSES, np.ones(NUM_VIDEOS, int), clips, {"digest": name})
+    write_scores(path, videos, CLASSES, np.ones(num_videos, int), clips, {"digest": name})
     return EvaluatedReplicate(split, 0, compute_metrics(path) | {"task": "classification"}, path)
 
 
 @pytest.fixture
 def summarize(tmp_path: Path) -> Summarize:
-    def summary(num_splits: int = 1, **accuracies: int) -> DistillationSummary:
+    def summary(num_splits: int = 1, num_videos: int = NUM_VIDEOS, **accuracies: int) -> DistillationSummary:
         layout = Layout(tmp_path)
         splits = list(range(1, num_splits + 1))
         accuracies = {"student": 90, "baseline": 60, "two_phase": 70} | accuracies
@@ -60,10 +60,11 @@ def summarize(tmp_path: Path) -> Summarize:
         for name, num_correct in accuracies.items():
             modality = "flow" if name in ("teacher", "two_stream") else "rgb"
             experiment = reported(name, "distill", modality, members=MEMBERS.get(name, []), splits=splits)
-            replicates = [evaluated(layout, name, split, num_correct) for split in splits]
+            replicates = [evaluated(layout, name, split, num_correct, num_videos) for split in splits]
             results.append(Result(experiment, "two_clips", replicates))
 
-        pairs = [(name, "baseline") for name in accuracies if name != "baseline"] + [("student", "control")]
+        pairs = [(name, "baseline") for name in accuracies if name != "baseline"]
+        pairs += [("student", "control"), ("student", "two_phase")]
         experiments = [result.experiment for result in results]
         models = {name: name for name in accuracies}
         spec = ReportSpec(name="mine", title="Title", experiments=experiments, compare=pairs, models=models)
@@ -91,10 +92,50 @@ def test_distillation_is_credited_only_with_a_gain_over_the_baseline_and_the_con
     assert ("so distillation helped" in summarize(**accuracies).conclusion) == is_credited
 
 
+@pytest.mark.parametrize(
+    ("accuracies", "expected"),
+    [
+        ({}, "student"),
+        ({"baseline": 93}, "student"),
+        ({"teacher": 100}, "student"),
+        ({"student": 60, "baseline": 90}, "baseline"),
+        ({"student": 60, "baseline": 80, "two_phase": 95}, "two_phase"),
+    ],
+)
+def test_another_model_is_recommended_only_if_it_is_significantly_better_and_needs_no_flow(
+    summarize, accuracies, expected
+):
+    summary = summarize(**accuracies)
+    assert summary.recommended.name == expected
+    assert summary.headline.startswith("Deploy") and expected in summary.headline
+
+
+def test_no_model_is_recommended_at_chance(summarize):
+    summary = summarize(student=27, baseline=25, two_phase=26)
+    assert not summary.headline.startswith("Deploy")
+    assert [caveat.needs_action for caveat in summary.caveats] == [True]
+
+
+@pytest.mark.parametrize(
+    ("num_videos", "student", "baseline", "is_too_small"), [(13, 13, 9, True), (400, 361, 360, False)]
+)
+def test_a_small_test_set_is_not_taken_for_equal_accuracy(summarize, num_videos, student, baseline, is_too_small):
+    summary = summarize(num_videos=num_videos, student=student, baseline=baseline, two_phase=baseline)
+    assert summary.rows["student"].gain.verdict == "not significant"
+    assert ("too small" in summary.conclusion) == is_too_small
+    assert ("equally accurate" in summary.conclusion) != is_too_small
+
+
+def test_segments_are_not_called_videos(summarize):
+    summary = summarize(num_videos=13, student=13, baseline=9, two_phase=9)
+    summary.report.datasets["tiny"].has_segments = True
+    assert "13 held-out segments" in summary.text() and "video" not in summary.text()
+
+
 def test_the_suggested_setting_adds_the_control(summarize, tmp_path, repository):
     summary = summarize()
     config = tmp_path / "my.yaml"
-    config.write_text(summary.conclusion.split("`")[1].replace(summary.student.dataset, "shapes"))
+    config.write_text(summary.caveats[0].text.split("`")[1].replace(summary.student.dataset, "shapes"))
     plan = load_plan(repository, [config], {"output": str(tmp_path / "output")}, requested=["demo"])
     assert "control" in plan.report("demo").models
 
@@ -116,11 +157,12 @@ def test_the_interval_of_several_folds_is_about_that_of_their_pooled_videos(summ
 
 
 def test_caveats_appear_only_when_they_apply_and_fit_the_screen(summarize):
-    assert not summarize().caveats
+    assert not summarize(control=60).caveats
     summary = summarize(num_splits=2, teacher=25, two_stream=60, control=60, d3d=60)
-    assert len(summary.caveats) == 2 and "teacher" in summary.caveats[0]
+    assert not any(caveat.needs_action for caveat in summary.caveats)
+    assert len(summary.caveats) == 2 and "teacher" in summary.caveats[0].text
     lines = summary.text().splitlines()
-    assert len(lines) <= 19 and max(map(len, lines)) <= 100
+    assert len(lines) <= 20 and max(map(len, lines)) <= 100
 
 
 @pytest.mark.parametrize(
@@ -130,7 +172,7 @@ def test_a_member_that_hurts_the_student_or_hardly_counts_is_reported(summarize,
     summary = summarize(student=60, baseline=90)
     if weights:
         summary.student.replicates[0].metrics["weights"] = weights
-    assert [expected in caveat for caveat in summary.caveats] == ([True] if expected else [])
+    assert [expected in caveat.text for caveat in summary.caveats] == ([True] if expected else [])
 
 
 def test_a_wrapped_command_keeps_its_arguments():

@@ -2,6 +2,7 @@
 
 import dataclasses
 import json
+import os
 import re
 import shutil
 import subprocess
@@ -9,6 +10,7 @@ import sys
 from copy import deepcopy
 from html.parser import HTMLParser
 from pathlib import Path
+from unittest import mock
 
 import numpy as np
 import pytest
@@ -36,6 +38,7 @@ from pipeline_lib.tasks.classification.metrics import ClassificationMetrics
 from pipeline_lib.tasks.classification.scores import ScoreFile, write_scores
 from pipeline_lib.tasks.files import manifest_hash
 from pipeline_lib.utils.errors import UserError
+from pipeline_lib.utils.suggestions import remember_program, suggest
 from pipeline_lib.utils.text import text_table
 
 pytestmark = pytest.mark.slow
@@ -303,6 +306,17 @@ def test_results_with_two_protocols_always_name_their_protocol(tree: Layout, tmp
     assert len(matrices) == len(set(matrices)) == 8
     text = text_of(content)
     assert "d3d baseline two_clips" in text and "d3d baseline reversed" in text
+
+
+def test_the_commands_of_a_report_do_not_name_the_installation(tree: Layout, tmp_path: Path) -> None:
+    script = tmp_path / "installation/flowdistill"
+    script.parent.mkdir()
+    script.touch()
+    with mock.patch.dict(os.environ):
+        remember_program(script)
+        content = page(collect(SPECIFICATION, tree.root))
+        assert str(script) in suggest("status")
+    assert "flowdistill results" in content and str(script) not in content
 
 
 def test_tiles_do_not_rank_across_datasets(tree: Layout) -> None:
