@@ -31,7 +31,7 @@ plugins:
             members_order: source
             docstring_section_style: list
 nav:
-  - Home: [Overview: index.md, install.md, results.md, earlier-experiments.md, method.md, architecture.md]
+  - Home: [Overview: index.md, install.md, results.md, negative-results.md, method.md, architecture.md]
   - The workflow:
       - Tutorials: [demo.md, distill.md, cluster.md, plugins.md]
       - How-to guides: [configuration.md, download.md, flow.md, own-loop.md, snakemake.md, reruns.md, experiments.md, detection.md]
@@ -40,7 +40,4 @@ nav:
       - Tutorials: [fit.md, timelines.md]
       - How-to guides: [labels.md, runs.md, sharing.md]
       - Reference: [timelines-reference.md, fit-results.md]
-  - Labeling and studies:
-      - Tutorials: [review.md, study.md]
-      - Reference: [sheet.md, review-reference.md, measures.md, study-results.md]
   - Inference and API: [serving.md, using.md, cli.md, api.md]

@@ -1,4 +1,4 @@
-# MoDist's default heads, temperature and initialization, at a size that takes minutes on a CPU (docs/earlier-experiments.md).
+# MoDist's default heads, temperature and initialization, at a size that takes minutes on a CPU (docs/negative-results.md).
 datasets:
   synthetic_long: {synthetic: {num_train: 192, num_validation: 8, num_frames: 24}, num_shards: 1}
   synthetic_probe:

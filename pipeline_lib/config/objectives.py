@@ -287,7 +287,7 @@ class MotionDistillation(ObjectiveSettings):
     pathway's feature dimension."""
     projection_norm: bool = True
     """Use BatchNorm in the projection heads, as in SimCLR. The paper does not specify this. Without it, the cross-modal
-    loss can collapse the embeddings (docs/earlier-experiments.md)."""
+    loss can collapse the embeddings (docs/negative-results.md)."""
     motion_network: ModelConfig = ModelConfig(name="modist_motion_r50")
     """Model of the motion pathway. It is discarded after pretraining."""
     motion_frames: PositiveInt = 16

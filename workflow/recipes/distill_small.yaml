@@ -1,5 +1,5 @@
 # yaml-language-server: $schema=../schemas/recipe.json
-source: "The preset `small` of distill_NAME. Its learning rates were chosen on training clips of JHMDB (docs/earlier-experiments.md)."
+source: "The preset `small` of distill_NAME. Its learning rates were chosen on training clips of JHMDB (docs/negative-results.md)."
 optimizer: {name: adamw, beta2: 0.99, weight_decay: 0.05, weight_decay_norm: 0.0}
 schedule: {name: cosine, lr: 0.006, warmup_steps: 20}
 epochs: 150

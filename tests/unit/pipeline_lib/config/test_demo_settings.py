@@ -49,7 +49,7 @@ D3D = SHARED | {
     "recipe.sampling.resize": "a square would distort the directions of motion",
     "recipe.dropout": "the demo is limited by its steps, and dropout slows learning",
     "recipe.precision": "CPUs train in float32; the simulated GPU covers bfloat16",
-    "objective.endpoint": "distilling logits gains nothing in short runs (docs/earlier-experiments.md)",
+    "objective.endpoint": "distilling logits gains nothing in short runs (docs/negative-results.md)",
     "objective.distill_weight": "100 is the paper's weight at Mixed_4f",
 }
 MODIST = SHARED | {
