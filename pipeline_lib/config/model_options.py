@@ -69,6 +69,8 @@ class NetworkOptions(Section):
     """Whether RGB clips consist of frame pairs (``SamplingConfig.frame_offset``)."""
     takes_flow: ClassVar[bool] = True
     """Whether the family can be built for optical flow, as well as for RGB."""
+    loads_own_weights: ClassVar[bool] = False
+    """Whether building the model may load pretrained weights, so that it is not random without ``init_from``."""
     shape_options: ClassVar[tuple[str, ...]] = ()
     """The options in ``shapes``, for a family in which none depends on another."""
     image_family: ClassVar[str | None] = None
@@ -120,6 +122,7 @@ class PluginOptions(NetworkOptions):
 
     endpoints: ClassVar[tuple[str, ...]] = ()
     has_linear_head: ClassVar[bool] = False
+    loads_own_weights: ClassVar[bool] = True
     head_name: ClassVar[str | None]
     takes_dropout: ClassVar[bool]
 
@@ -523,6 +526,7 @@ class MotionFisherOptions(NetworkOptions):
     endpoints: ClassVar[tuple[str, ...]] = ("features",)
     takes_pairs: ClassVar[bool] = True
     takes_flow: ClassVar[bool] = False
+    loads_own_weights: ClassVar[bool] = True
 
     pretrained: bool = True
     """Use the encoder that was distilled from optical flow. If false, use one with random weights, as a control."""
@@ -544,6 +548,7 @@ class PretrainedOptions(NetworkOptions):
     """Options for a pretrained backbone with a new linear classifier (pipeline_lib/models/backbone.py)."""
 
     takes_flow: ClassVar[bool] = False
+    loads_own_weights: ClassVar[bool] = True
 
     endpoints: ClassVar[tuple[str, ...]] = ("stage1", "stage2", "stage3", "stage4", "features")
     """The outputs after each quarter of the backbone's layers, and the pooled features."""

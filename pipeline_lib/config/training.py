@@ -31,6 +31,9 @@ class OptimizerConfig(Section):
     weight_decay_norm: NonNegativeFloat | None = None
     """Weight decay for normalization layers and for all biases. If null, the same as ``weight_decay``."""
     max_grad_norm: PositiveFloat | None = None
+    head_lr_scale: PositiveFloat = Field(default=1.0, exclude_if=lambda scale: scale == 1)
+    """Learning rate of the classifier or task head, as a multiple of the schedule's. A new head usually needs a higher
+    rate than the pretrained layers."""
 
 
 class Schedule(Section):
@@ -258,6 +261,9 @@ class Recipe(Section):
     frozen_batch_norm: bool = False
     """Freeze the BatchNorm statistics and affine parameters of the initial weights, as is common for detectors with
     small per-device batches."""
+    freeze_until: str | None = Field(default=None, exclude_if=lambda endpoint: endpoint is None)
+    """Freeze the pretrained layers up to and including this endpoint. They need no backward pass, and their BatchNorm
+    statistics stay fixed."""
     class_balanced: bool = Field(default=False, exclude_if=lambda value: not value)
     """Sample every class equally often, with replacement, instead of every video once per epoch."""
     sampling: SamplingConfig

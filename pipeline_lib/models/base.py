@@ -15,6 +15,7 @@ from torch import Tensor, nn
 from pipeline_lib.config.model_options import PluginOptions
 from pipeline_lib.config.models import MIN_SIDE
 from pipeline_lib.config.registry import PLUGINS
+from pipeline_lib.models.batch_norm import batch_norms, freeze_bn_stats
 from pipeline_lib.utils.errors import UserError, nearest
 
 LOGITS = "logits"
@@ -179,18 +180,39 @@ class VideoNetwork(nn.Module, ABC):
 
     def parameters_before(self, endpoint: str) -> set[str]:
         """Return the names of the parameters that an endpoint depends on."""
+        return _dependencies(*self._on_meta_device(), endpoint)
+
+    def freeze_until(self, endpoint: str) -> None:
+        """Freeze the parameters and the BatchNorm statistics of all layers that ``endpoint`` depends on."""
         meta_model, clip = self._on_meta_device()
-        with torch.enable_grad():
-            activation = meta_model.requires_grad_(True).forward_features(clip, [endpoint])[endpoint]
-            names, parameters = zip(*meta_model.named_parameters(), strict=True)
-            gradients = torch.autograd.grad(activation.sum(), parameters, allow_unused=True)
-        return {name for name, gradient in zip(names, gradients, strict=True) if gradient is not None}
+        # Layers are found through their gradients, so a BatchNorm layer without parameters needs one.
+        for norm in batch_norms(meta_model):
+            norm.bias = nn.Parameter(clip.new_empty(norm.num_features))
+        frozen = _dependencies(meta_model, clip, endpoint)
+
+        for name, parameter in self.named_parameters():
+            if name in frozen:
+                parameter.requires_grad_(False)
+        norms = batch_norms(self)
+        for name, module in self.named_modules():
+            if module in norms and f"{name}.bias" in frozen:
+                freeze_bn_stats(module)
 
     def freeze_after(self, endpoint: str) -> None:
-        """Train the layers up to ``endpoint`` and the ``aux_head``, and freeze all others."""
-        trainable = self.parameters_before(endpoint)
+        """Freeze the parameters of all layers after ``endpoint``, except for the ``aux_head``."""
+        earlier = self.parameters_before(endpoint)
         for name, parameter in self.named_parameters():
-            parameter.requires_grad_(name in trainable or name.startswith("aux_head."))
+            if name not in earlier and not name.startswith("aux_head."):
+                parameter.requires_grad_(False)
+
+
+def _dependencies(network: VideoNetwork, clip_BCTHW: Tensor, endpoint: str) -> set[str]:
+    """Return the names of the parameters that get a gradient from an endpoint. This unfreezes ``network``."""
+    with torch.enable_grad():
+        activation = network.requires_grad_(True).forward_features(clip_BCTHW, [endpoint])[endpoint]
+        names, parameters = zip(*network.named_parameters(), strict=True)
+        gradients = torch.autograd.grad(activation.sum(), parameters, allow_unused=True)
+    return {name for name, gradient in zip(names, gradients, strict=True) if gradient is not None}
 
 
 class StagedNetwork(VideoNetwork):

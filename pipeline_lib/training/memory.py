@@ -146,7 +146,9 @@ def apply_activation_checkpointing(module: nn.Module) -> None:
             _update_bn_only_in_forward(backbone)
             continue
         for block in network.blocks():
-            vars(block)["forward"] = partial(_checkpointed_forward, block)
+            # An in-place activation overwrites the input from which it would be recomputed.
+            if not getattr(block, "inplace", False):
+                vars(block)["forward"] = partial(_checkpointed_forward, block)
 
 
 def _checkpointed_forward(block: nn.Module, *inputs: Any, **options: Any) -> Any:

@@ -8,6 +8,8 @@ from torch.nn.modules.batchnorm import _BatchNorm
 from torch.optim.swa_utils import AveragedModel, get_ema_multi_avg_fn
 
 from pipeline_lib.config.training import OptimizerConfig, Recipe, Schedule
+from pipeline_lib.models.base import VideoNetwork
+from pipeline_lib.utils.errors import UserError
 
 
 def scaled(schedule: Schedule, global_batch_size: int) -> Schedule:
@@ -103,8 +105,45 @@ class SkippedSteps:
 
 
 def parameter_groups(network: nn.Module, settings: OptimizerConfig) -> list[dict[str, object]]:
-    """Group the trainable parameters, separating norm layers and biases if they have their own weight decay."""
+    """Group the trainable parameters by their weight decay and their ``lr_scale``, which ``set_lr`` applies.
+
+    Raises:
+        UserError: If ``head_lr_scale`` is set, but the model has no trainable head.
+    """
     params = [parameter for parameter in network.parameters() if parameter.requires_grad]
+    if settings.head_lr_scale == 1:
+        return _weight_decay_groups(network, params, settings)
+
+    in_heads = _head_parameters(network)
+    head_params = [parameter for parameter in params if parameter in in_heads]
+    backbone_params = [parameter for parameter in params if parameter not in in_heads]
+    if not head_params:
+        raise UserError(
+            "recipe.optimizer.head_lr_scale: this training has no classifier or task head to apply it to. Set it to 1, "
+            "or register a plug-in model with `head`."
+        )
+
+    groups = _weight_decay_groups(network, backbone_params, settings)
+    for group in _weight_decay_groups(network, head_params, settings):
+        groups.append(group | {"lr_scale": settings.head_lr_scale})
+    return groups
+
+
+def _head_parameters(network: nn.Module) -> set[nn.Parameter]:
+    """Return the parameters of the classifier and the task head of every ``VideoNetwork`` in a module."""
+    params = set()
+    for module in network.modules():
+        if isinstance(module, VideoNetwork):
+            for name, child in module.named_children():
+                if name in ("head", "aux_head"):
+                    params.update(child.parameters())
+    return params
+
+
+def _weight_decay_groups(
+    network: nn.Module, params: list[nn.Parameter], settings: OptimizerConfig
+) -> list[dict[str, object]]:
+    """Group some of a model's parameters, separating norm layers and biases if they have their own weight decay."""
     if settings.weight_decay_norm is None or settings.weight_decay_norm == settings.weight_decay:
         return [{"params": params, "weight_decay": settings.weight_decay}]
     norm_and_bias: set[object] = set()
@@ -119,18 +158,28 @@ def parameter_groups(network: nn.Module, settings: OptimizerConfig) -> list[dict
     ]
 
 
+def set_lr(optimizer: torch.optim.Optimizer, lr: float) -> None:
+    """Set the learning rate of each parameter group to ``lr`` times its ``lr_scale``, as timm's schedulers do."""
+    for group in optimizer.param_groups:
+        group["lr"] = lr * group.get("lr_scale", 1.0)
+
+
 def build_optimizer(network: nn.Module, settings: OptimizerConfig, lr: float) -> torch.optim.Optimizer:
     """Build a fused SGD or AdamW optimizer.
 
     Args:
         network: The model. Frozen parameters are left out.
         settings: The recipe's optimizer. For AdamW, ``momentum`` is β₁.
-        lr: The initial learning rate.
+        lr: The initial learning rate. Change it with ``set_lr``.
     """
     groups = parameter_groups(network, settings)
+    optimizer: torch.optim.Optimizer
     if settings.name == "adamw":
-        return torch.optim.AdamW(groups, lr=lr, betas=(settings.momentum, settings.beta2), fused=True)
-    return torch.optim.SGD(groups, lr=lr, momentum=settings.momentum, nesterov=settings.nesterov, fused=True)
+        optimizer = torch.optim.AdamW(groups, betas=(settings.momentum, settings.beta2), fused=True)
+    else:
+        optimizer = torch.optim.SGD(groups, momentum=settings.momentum, nesterov=settings.nesterov, fused=True)
+    set_lr(optimizer, lr)
+    return optimizer
 
 
 def averaged(module: nn.Module, decay: float) -> AveragedModel:

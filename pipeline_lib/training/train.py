@@ -211,7 +211,7 @@ def _build_module(
 
 
 def first_network(spec: TrainingSpec, layout: Layout, classes: Sequence[str], ranks: DistContext) -> VideoNetwork:
-    """Build the model and load its initial weights, if the spec names any.
+    """Build the model, load its initial weights if the spec names any, and freeze the layers that the recipe names.
 
     Args:
         spec: Names the model, the seed, and the initial weights or the teacher to copy.
@@ -220,7 +220,7 @@ def first_network(spec: TrainingSpec, layout: Layout, classes: Sequence[str], ra
         ranks: Logs on rank 0 which layers stay random.
 
     Raises:
-        UserError: If a recipe of 0 steps would leave layers random.
+        UserError: If a recipe of 0 steps or with ``freeze_until`` would leave layers random.
     """
     torch.manual_seed(int(generator(spec.seed, INITIALIZATION, 0).integers(2**62)))
     network = build_network(spec.model, len(classes), spec.modality, spec.recipe.dropout)
@@ -231,6 +231,11 @@ def first_network(spec: TrainingSpec, layout: Layout, classes: Sequence[str], ra
         tensors = {name: tensor for name, tensor in load_weights(path)[0].items() if shapes.get(name) == tensor.shape}
         network.load_state_dict(tensors, strict=False)
 
+    if spec.recipe.freeze_until is not None:
+        network.freeze_until(spec.recipe.freeze_until)
+        num_frozen = sum(parameter.numel() for parameter in network.parameters() if not parameter.requires_grad)
+        ranks.log(f"recipe.freeze_until: froze {num_frozen:,} parameters, up to {spec.recipe.freeze_until}")
+
     for modality, init_from in start_paths(spec, layout).items():
         stream = network.streams[modality] if isinstance(network, TwoStreams) else network
         random_keys = initialize(stream, init_from, classes)
@@ -240,6 +245,13 @@ def first_network(spec: TrainingSpec, layout: Layout, classes: Sequence[str], ra
                 f"experiment {spec.experiment}: its recipe trains nothing (`steps: 0`), and {init_from} does "
                 f"not hold the whole network: {summarize_keys(random_keys)} would stay random. A classifier is taken "
                 f"over if it predicts all classes of {spec.dataset}."
+            )
+        frozen_keys = {name for name, parameter in stream.named_parameters() if not parameter.requires_grad}
+        frozen_random_keys = sorted(frozen_keys.intersection(random_keys))
+        if frozen_random_keys and spec.recipe.freeze_until is not None:
+            raise UserError(
+                f"experiment {spec.experiment}: {init_from} has no weights for {summarize_keys(frozen_random_keys)}, "
+                "which recipe.freeze_until would keep random. Set it to an earlier endpoint, or to null."
             )
     return network
 

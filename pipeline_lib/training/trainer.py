@@ -31,6 +31,7 @@ from pipeline_lib.training.optimizers import (
     divergence_advice,
     learning_rate,
     scaled,
+    set_lr,
 )
 from pipeline_lib.training.validation import Validation
 from pipeline_lib.utils.distributed import DistContext
@@ -168,8 +169,7 @@ class Trainer:
     def _train_step(self, batches: Iterator[Batch], lr: float) -> bool:
         """Run one optimizer step. Return True if any rank received a stop signal."""
         ranks = self.runtime.ranks
-        for group in self.optimizer.param_groups:
-            group["lr"] = lr
+        set_lr(self.optimizer, lr)
         self.skipped.remember()
         self.module.begin_step()
 

@@ -220,6 +220,22 @@ class _Checks:
         for key, name, model in layers:
             yield from unknown_name(key, f"endpoint of {model.name}", name, (*model.parsed_options.endpoints, "logits"))
 
+    def frozen_layers(self) -> Problems:
+        last_frozen = self.recipe.freeze_until
+        if last_frozen is None:
+            return
+        key = "overrides.freeze_until"
+        endpoints = self.options.endpoints
+        if last_frozen not in endpoints:
+            yield from unknown_name(key, f"endpoint of {self.model_name}", last_frozen, endpoints)
+            return
+
+        if self.objective.needs_teacher:
+            distilled = [getattr(self.objective, "endpoint", None), *getattr(self.objective, "endpoints", ())]
+            for name in endpoints[: endpoints.index(last_frozen) + 1]:
+                if name in distilled:
+                    yield key, f"the distilled endpoint `{name}` would be frozen. Freeze only the layers before it."
+
     def initial_weights(self) -> Problems:
         experiment = self.experiment
         init_from = experiment.init_from
@@ -229,8 +245,10 @@ class _Checks:
             yield from self._unknown_weights(key, name)
         if experiment.flow_init_from is not None and len(self.streams) == 1:
             yield "flow_init_from", "only `modality: rgb+flow` has a flow stream; remove this key."
-        if self.recipe.frozen_batch_norm:
-            reason = f"the recipe {experiment.recipe} sets `frozen_batch_norm`, which needs pretrained weights."
+        for setting in ("frozen_batch_norm", "freeze_until"):
+            if not getattr(self.recipe, setting) or self.options.loads_own_weights:
+                continue
+            reason = f"the recipe {experiment.recipe} sets `{setting}`, which needs pretrained weights."
             for key, name, modality in self._starts():
                 if name == RANDOM or (name == IMAGENET and self.config.init_from == RANDOM):
                     yield key, f"{reason} Name an experiment that sees {modality}, or public weights."
@@ -469,6 +487,7 @@ def experiment_problems(experiment: Experiment, config: Config, compatibility: b
     yield from checks.objective_requirements()
     yield from checks.plugin_models()
     yield from checks.layer_names()
+    yield from checks.frozen_layers()
     yield from checks.initial_weights()
 
     if compatibility:

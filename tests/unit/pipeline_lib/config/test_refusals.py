@@ -365,6 +365,21 @@ MISTAKES: list[tuple[dict[str, Any], str, tuple[str, ...]]] = [
         ("`frozen_batch_norm`",),
     ),
     (
+        one("baseline_demo", init_from="random", overrides={"freeze_until": "Mixed_4f"}),
+        "experiments.baseline_demo.init_from",
+        ("`freeze_until`",),
+    ),
+    (
+        demo(init_from="baseline_demo", overrides={"freeze_until": "Mixed4f"}),
+        "experiments.d3d_demo.overrides.freeze_until",
+        ("`Mixed_4f`",),
+    ),
+    (
+        demo(init_from="baseline_demo", objective={"endpoint": "Mixed_3c"}, overrides={"freeze_until": "Mixed_4f"}),
+        "experiments.d3d_demo.overrides.freeze_until",
+        ("`Mixed_3c`",),
+    ),
+    (
         {"init_from": "random", **one("s3dg_ava", init_from="imagenet")},
         "experiments.s3dg_ava.init_from",
         ("`frozen_batch_norm`",),
