@@ -95,7 +95,6 @@ def distill(
     from flowdistill.workflow.terminal import check_snakemake_options
     from pipeline_lib.config.data import check_data
     from pipeline_lib.datasets.schema import TEST
-    from pipeline_lib.manifest.build import read_configured_listing
     from pipeline_lib.orchestration.load_config import nested
     from pipeline_lib.orchestration.runtime.flags import read_flags
 
@@ -140,8 +139,7 @@ def distill(
         _check_checkpoint(plan)
     check_data(str(folder.path), [DATASET], plan.configuration.datasets)
     check_tables(folder, plan)
-    listing = read_configured_listing(DATASET, plan.configuration.datasets[DATASET])
-    has_test_subset = any(TEST in video.subsets for video in listing.videos)
+    has_test_subset = _has_test_subset(plan)
     if has_test_subset and ("distillations", DATASET, "subset") not in plan.sources.origins:
         text = updated_config(folder, new_source, videos, [*changes, {"distillations": {DATASET: {"subset": TEST}}}])
 
@@ -155,6 +153,19 @@ def distill(
     if flags.is_dry_run:
         return _preview(text, one_run_settings, forwarded)
     return _run(folder, text, one_run_settings, forwarded)
+
+
+def _has_test_subset(plan: "Plan") -> bool:
+    """Return whether the dataset of a distillation has test videos. A kept manifest stands in for its annotations."""
+    from flowdistill.runs.distill_folder import DATASET
+    from pipeline_lib.artifacts.manifest_summary import read_summary
+    from pipeline_lib.datasets.schema import TEST
+    from pipeline_lib.manifest.build import read_configured_listing
+
+    dataset = plan.configuration.datasets[DATASET]
+    if dataset.keep_manifest:
+        return any(TEST in subsets for subsets in read_summary(plan.layout.summary(DATASET)).subsets.values())
+    return any(TEST in video.subsets for video in read_configured_listing(DATASET, dataset).videos)
 
 
 def _split_options(words: list[str]) -> tuple[list[dict[str, Any]], list[str], list[str]]:

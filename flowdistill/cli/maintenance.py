@@ -185,6 +185,11 @@ def _collect_garbage(
 
     if intermediates:
         paths = sorted(path for folder in ("frames", "motion") for path in root.glob(f"{folder}/*"))
+        datasets = plan.configuration.datasets
+        irreplaceable = [path for path in paths if path.name in datasets and not _has_videos(plan, path.name)]
+        if irreplaceable:
+            paths = [path for path in paths if path not in irreplaceable]
+            print(f"Keeping shards whose videos may have been deleted: {first_few(irreplaceable)}.")
     else:
         plans = [plan, *(load_plan(plan.base.parent, [path], {"output": str(root)}) for path in keep or ())]
         paths = list(unreferenced(plan.layout, [Reruns(plan) for plan in plans]))
@@ -211,6 +216,14 @@ def _collect_garbage(
             kept = first_few(str(path) for path in in_use if in_use[path] == user)
             print(f"Keeping files that an active run is using: {kept}.\n{user}")
         _remove({path: label for path, label in labels.items() if path not in in_use}, yes)
+
+
+def _has_videos(plan: "Plan", name: str) -> bool:
+    """Return whether a dataset's manifest is not kept, and none of its folders of videos is gone."""
+    from pipeline_lib.utils.storage import as_path
+
+    dataset = plan.configuration.datasets[name]
+    return not dataset.keep_manifest and all(as_path(folder).is_dir() for folder in dataset.videos)
 
 
 def _inside(root: Path, paths: list[Path]) -> list[Path]:

@@ -22,6 +22,8 @@ class ManifestSummary:
     dataset: str = ""
     format: str = ""
     """Format of the annotations."""
+    num_listed: int = 0
+    """Number of videos in the annotations, before the filter."""
     status: Mapping[str, int] = field(default_factory=dict)
     """``accepted``, ``rejected`` or ``missing`` → number of videos."""
     reasons: Mapping[str, int] = field(default_factory=dict)

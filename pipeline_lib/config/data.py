@@ -1,7 +1,7 @@
 """Configuration of datasets, frame formats and motion inputs, and checks that a dataset's paths exist."""
 
 import re
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Annotated, Any, Literal, Self
 
 from pydantic import (
@@ -141,7 +141,10 @@ class DatasetConfig(Section):
     does not mention left or right (Something-Something)."""
     num_shards: PositiveInt | None = None
     """Number of shards, i.e. jobs per preprocessing stage. If null, it is derived from the number and size of the
-    videos (pipeline_lib/orchestration/plan.py) and fixed once the manifest exists."""
+    videos, and chosen again only if the dataset grows or shrinks a lot (docs/reruns.md)."""
+    keep_manifest: bool = Field(default=False, exclude=True)
+    """Keep the manifest that the output folder has, without looking for the videos or requiring the annotations. Set it
+    before you delete videos whose frames have been extracted. Changing it invalidates no artifacts."""
     group_pattern: str | None = None
     """Regular expression searched in each video ID. Videos with identical capture groups have the same source and are
     assigned to the same subset. Applies to the format ``folder``, and to ``table`` if the CSV gives no group."""
@@ -196,6 +199,8 @@ class DatasetConfig(Section):
         for key in ("columns", "classes"):
             if getattr(self, key) and not (self.format and self.format_entry.has_columns):
                 raise ValueError(f"{key}: it needs the format table")
+        if self.keep_manifest and self.format == "synthetic":
+            raise ValueError("keep_manifest: synthetic videos are generated again if they are missing; remove the key")
         if self.frame_folders and self.format in ("folder", "synthetic"):
             raise ValueError("frame_folders: it requires annotations. For class folders, use the format rawframes")
         if self.frame_folders and not (self.fps or self.format_entry.fps):
@@ -367,10 +372,22 @@ def _absent(value: str) -> str:
     return f"{value!r}: looked for {as_path(value).absolute()}, which does not exist"
 
 
+def _missing_filters(name: str, dataset: DatasetConfig) -> list[str]:
+    problems = []
+    for list_name, value in (("ids", dataset.filter.ids), ("classes", dataset.filter.classes)):
+        if value is not None and not as_path(value).is_file():
+            problems.append(f"datasets.{name}.filter.{list_name} is {_absent(value)}")
+    return problems
+
+
 def missing_data(name: str, dataset: DatasetConfig) -> list[str]:
     """Return one message for each required path of ``dataset`` that is unset or does not exist."""
     if dataset.is_synthetic:
         return []
+    if dataset.keep_manifest:
+        # A subset is still built, from the kept manifest of its parent.
+        return _missing_filters(name, dataset) if dataset.subset_of else []
+
     # A dataset with `subset_of` inherits these keys, so point to the parent.
     key = f"datasets.{dataset.subset_of or name}"
 
@@ -384,9 +401,7 @@ def missing_data(name: str, dataset: DatasetConfig) -> list[str]:
                 problems.append(f"{key}.annotations.{list_name} is not set: the path of {required[list_name]}")
         elif not as_path(value).exists():
             problems.append(f"{key}.annotations.{list_name} is {_absent(value)}")
-    for list_name, value in (("ids", dataset.filter.ids), ("classes", dataset.filter.classes)):
-        if value is not None and not as_path(value).is_file():
-            problems.append(f"datasets.{name}.filter.{list_name} is {_absent(value)}")
+    problems += _missing_filters(name, dataset)
     # With `probe: none` the manifest is built from the annotations alone.
     if not dataset.videos and dataset.probe != "none":
         problems.append(f"{key}.videos is empty: the folders that hold the videos (flat, or a folder per class)")
@@ -401,7 +416,7 @@ class MissingDataError(UserError):
     """A dataset's annotations or videos are not configured, or not on disk."""
 
 
-def check_data(target: str, names: Iterable[str], datasets: Mapping[str, DatasetConfig]) -> None:
+def check_data(target: str, names: Sequence[str], datasets: Mapping[str, DatasetConfig]) -> None:
     """Raise ``MissingDataError`` if any annotations or video folders of the given datasets are missing.
 
     Args:
@@ -421,4 +436,10 @@ def check_data(target: str, names: Iterable[str], datasets: Mapping[str, Dataset
             remedy = (
                 f"If the dataset has moved, run `{suggest('distill', 'NEW_PATH', '-o', folder, with_config=False)}`."
             )
+        for name in dict.fromkeys(datasets[name].subset_of or name for name in names):
+            if name in datasets and not all(as_path(folder).is_dir() for folder in datasets[name].videos):
+                remedy += (
+                    f"\nIf you have deleted the videos after extracting their frames, set "
+                    f"datasets.{name}.keep_manifest to true."
+                )
         raise MissingDataError(f"{target} needs data that is missing:\n{lines}\n{remedy}")

@@ -143,7 +143,7 @@ class Config(Section):
             # A subset takes all of its parent's few videos, of which its own filter might leave none.
             sample = Filter() if dataset.subset_of else dataset.filter.model_copy(update=few_videos)
             # In so small a sample, the fraction of unusable videos says little.
-            changes = {"filter": sample, "num_shards": 2, "max_reject_fraction": 1.0}
+            changes = {"filter": sample, "num_shards": 2, "max_reject_fraction": 1.0, "keep_manifest": False}
             if dataset.probe == "headers" and not dataset.format_entry.is_custom:
                 # Only the sampled videos are probed, and decoding them finds those that would fail later.
                 changes["probe"] = "decode"

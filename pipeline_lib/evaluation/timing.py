@@ -3,6 +3,7 @@
 Nothing is read from the shards. Each video is decoded again, and its flow is computed for the sampled frames only.
 """
 
+import logging
 import time
 from collections import defaultdict
 from collections.abc import Callable, Sequence
@@ -32,6 +33,8 @@ from pipeline_lib.video.extract_frames import extract_video
 from pipeline_lib.video.file_frames import read_formats
 from pipeline_lib.video.in_memory import JpegVideo
 from pipeline_lib.video.timing import VideoError
+
+logger = logging.getLogger(__name__)
 
 NUM_VIDEOS = 7
 MAX_SECONDS = 30.0
@@ -76,7 +79,8 @@ def _sample_videos(layout: Layout, spec: TimingSpec) -> list[dict[str, Any]]:
     videos = []
     for shard in shard_names(training.num_shards):
         videos += [video for video in read_shard_list(layout.shard_list(owner, shard)) if video["id"] in sample]
-    return videos
+    # The videos of a dataset with `keep_manifest` may have been deleted.
+    return [video for video in videos if as_path(video["path"]).exists()]
 
 
 def _load_classifier(layout: Layout, spec: EvaluationSpec) -> Callable[[JpegVideo], None] | None:
@@ -113,6 +117,11 @@ def time_inference(spec: TimingSpec, root: Path) -> dict[str, Any]:
         experiment. Each has its ``frame_format``, and the ``seconds`` for its flow, preprocessing and forward passes.
     """
     layout = Layout(root)
+    videos = _sample_videos(layout, spec)
+    if not videos:
+        logger.warning("warning: the time per video is not measured, because the videos have been deleted")
+        return {"networks": {}}
+
     classifiers = {}
     for evaluation in spec.evaluations:
         classify = _load_classifier(layout, evaluation)
@@ -128,7 +137,6 @@ def time_inference(spec: TimingSpec, root: Path) -> dict[str, Any]:
     for size in range(len(spec.frames)):
         format_sets += combinations(sorted(spec.frames), size + 1)
 
-    videos = _sample_videos(layout, spec)
     decoding_seconds = defaultdict(list)
     network_seconds = defaultdict(list)
     # The first round only warms up: it compiles the flow's kernels, and allocates the memory.

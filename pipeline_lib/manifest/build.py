@@ -192,7 +192,8 @@ def _sample_usable(
         factor *= 2
 
 
-def _file_index(dataset: DatasetConfig) -> FileIndex:
+def file_index(dataset: DatasetConfig) -> FileIndex:
+    """Index the files in a dataset's folders of videos."""
     folders = dataset.format_entry.folders_of_frames
     # Trees of frames often lie next to trees of flow images with the same names, so ambiguous paths are refused.
     if dataset.format == "table" or folders:
@@ -223,6 +224,10 @@ def _write_files(
     stage.begin()
     digests = [write_table(output / file, rows) for file, rows in annotations.items()]
     files = [output / MANIFEST, *(output / file for file in annotations), *output.glob(SPLIT)]
+    # An earlier manifest may have had more shards.
+    for path in (output / SHARD_LISTS).glob("*.json"):
+        if path.stem not in shard_names(dataset.shards):
+            path.unlink()
     for shard, entries in zip(shard_names(dataset.shards), shard_lists, strict=True):
         files.append(output / SHARD_LISTS / f"{shard}.json")
         write_shard_list(files[-1], spec.name, shard, entries)
@@ -261,7 +266,7 @@ def build_manifest(spec: ManifestSpec, output: Path, num_workers: int) -> dict[s
     dataset = spec.dataset
     with Stage("manifest", manifest_modules(dataset), output / SUMMARY) as stage:
         listing, videos = list_videos(name, dataset)
-        index = _file_index(dataset)
+        index = file_index(dataset)
         videos = match_files(videos, index, dataset)
         # This comes before probing, which takes hours for a large dataset.
         label_findings = check_labels(name, videos, listing.classes)

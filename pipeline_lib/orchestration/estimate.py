@@ -15,7 +15,7 @@ from typing import NamedTuple, Self
 
 from pipeline_lib.artifacts.checksums import read_checked_json
 from pipeline_lib.artifacts.manifest_summary import read_summary
-from pipeline_lib.config.data import missing_data
+from pipeline_lib.config.data import MissingDataError, missing_data
 from pipeline_lib.config.experiments import Experiment
 from pipeline_lib.config.models import ModelConfig
 from pipeline_lib.config.motions import METHODS
@@ -121,10 +121,10 @@ class DatasetSize:
 
 
 def dataset_size(plan: Plan, dataset: str) -> DatasetSize:
-    """Count a dataset's videos from its manifest, or else from its configuration or annotations."""
+    """Count a dataset's videos from its manifest if that is up to date, or else from its configuration or lists."""
     synthetic = plan.configuration.datasets[dataset].synthetic
     path = plan.layout.summary(dataset)
-    if path.exists():
+    if path.exists() and not _is_stale(plan, path, path.stat().st_mtime_ns):
         summary = read_summary(path)
         videos = summary.status.get("accepted", 0)
         train = summary.subsets.get("subset_1", {}).get("train", {}).get("accepted", videos)
@@ -137,8 +137,19 @@ def dataset_size(plan: Plan, dataset: str) -> DatasetSize:
 
 
 @cache
+def _is_stale(plan: Plan, summary: Path, _modification_time: int) -> bool:
+    """Return whether a manifest describes other lists or videos than the configured ones, such as an earlier sample."""
+    reruns = Reruns(plan, ignores_moves=True)
+    try:
+        decision = reruns.decide(reruns.jobs.name(summary))
+    except MissingDataError:
+        return True
+    return decision.action == "run" and bool(decision.state.description)
+
+
+@cache
 def _listed_size(plan: Plan, dataset: str) -> DatasetSize:
-    """Count a dataset's videos from its annotations, before it has a manifest."""
+    """Count a dataset's videos from its annotations, before its manifest is built."""
     datasets = plan.configuration.datasets
     config = datasets[dataset]
     # Only the annotations are required, so that costs can be estimated before the videos are downloaded.

@@ -1,23 +1,15 @@
-"""Turn a validated configuration into job specs and the artifacts that each target needs.
-
-Without ``num_shards``, the shard count depends on the number and size of the videos when the manifest is first built.
-It is fixed from then on, because changing it would move videos between shards and recompute all frames and motion.
-"""
+"""Turn a validated configuration into job specs and the artifacts that each target needs."""
 
 import itertools
-import math
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
-from contextlib import suppress
 from functools import cached_property
 from pathlib import Path
 from typing import Any, Literal
 
 from pipeline_lib.artifacts.checksums import digest
 from pipeline_lib.artifacts.layout import Layout
-from pipeline_lib.artifacts.ledger import read_state
-from pipeline_lib.artifacts.provenance import read_record
-from pipeline_lib.config.data import MAX_AUTO_SHARDS, DatasetConfig, Filter, missing_data
+from pipeline_lib.config.data import DatasetConfig
 from pipeline_lib.config.experiments import IMPORTED, Ensemble, Experiment, Target, check_not_imported, member_name
 from pipeline_lib.config.job_specs import (
     DownloadSpec,
@@ -34,12 +26,12 @@ from pipeline_lib.config.merge import Sources
 from pipeline_lib.config.models import ModelConfig
 from pipeline_lib.config.proposals import PersonDetector
 from pipeline_lib.config.root import SELECTED, Config
-from pipeline_lib.datasets.annotation_files import annotation_paths, read_lines, read_listing
-from pipeline_lib.datasets.matching import apply_filter, files_below, video_sizes
+from pipeline_lib.datasets.matching import files_below
 from pipeline_lib.orchestration.checks.config_references import ancestors, check_experiments
 from pipeline_lib.orchestration.checks.pretrained import check_starts
 from pipeline_lib.orchestration.fidelity import as_published, differences
 from pipeline_lib.orchestration.load_config import CONFIGURATION_FILE, find_project, load
+from pipeline_lib.orchestration.sharding import with_shards
 from pipeline_lib.planning.replicate import Replicate, with_sources
 from pipeline_lib.utils.errors import UserError, nearest
 from pipeline_lib.utils.platforms import relative_path
@@ -48,80 +40,6 @@ from pipeline_lib.utils.storage import as_path
 LONGEST_NAME = 80
 _OTHER_FILE = "If another file defines it, pass that file with --configfile."
 SUBSETS = ("train", "validation")
-
-# A dataset needs at least this many videos times S² to get S shards. The value gives HMDB51 (6,766 videos) 64 shards.
-_VIDEOS_OF_ONE = 6400 / 64**2
-# Starting a job takes several seconds. A shard with this many short clips, or this much video, takes much longer.
-_VIDEOS_PER_SHARD = 200
-_BYTES_PER_SHARD = 20_000_000
-
-
-def shards_for(num_videos: int) -> int:
-    """Return the shard count: 1 below 7 videos, 2 below 25, then doubling per 4× more videos, up to 256.
-
-    Both the number of jobs and their size grow with the square root of the dataset size. UCF101 and HMDB51 get 64
-    shards; Something-Something v2, Kinetics-400 and Kinetics-600 get 256.
-    """
-    number = 1
-    while number < MAX_AUTO_SHARDS and num_videos >= _VIDEOS_OF_ONE * (2 * number) ** 2:
-        number *= 2
-    return number
-
-
-def _shards_for_work(dataset: DatasetConfig, num_videos: int) -> int:
-    """Return ``shards_for``, but no more shards than there is work for. File sizes stand in for unknown durations."""
-    most = shards_for(num_videos)
-    entry = dataset.format_entry
-    # The videos of a published dataset may not have been downloaded yet, and frames take too long to list.
-    if not entry.is_custom or entry.folders_of_frames:
-        return most
-
-    num_bytes = 0
-    for size in video_sizes(dataset.videos):
-        num_bytes += size
-        if num_bytes >= most * _BYTES_PER_SHARD:
-            break
-    return min(most, math.ceil(max(1, num_videos / _VIDEOS_PER_SHARD, num_bytes / _BYTES_PER_SHARD)))
-
-
-def _min_num_videos(dataset: DatasetConfig) -> int:
-    """Return a lower bound on the number of a dataset's videos without parsing its annotations."""
-    if not dataset.format_entry.has_line_per_video or dataset.filter != Filter():
-        return 0
-    paths = [path for path in annotation_paths(dataset).values() if path.suffix in (".csv", ".txt") and path.is_file()]
-    return sum(len(read_lines(path)) - 1 for path in paths)
-
-
-def _automatic_shards(layouts: Iterable[Layout], name: str, dataset: DatasetConfig) -> int | None:
-    """Return the shard count that the dataset has in one of the output roots, or choose one from its annotations."""
-    for layout in layouts:
-        path = layout.summary(name)
-        record = read_state(layout, str(layout.key(path))).description or read_record(path) or {}
-        recorded: int | None = record.get("parameters", {}).get("dataset", {}).get("num_shards")
-        if recorded is not None:
-            return recorded
-    if dataset.synthetic is not None:
-        return shards_for(dataset.synthetic.num_train + dataset.synthetic.num_validation)
-    # Absent or malformed annotations are reported when a job needs them.
-    if not dataset.is_synthetic and not missing_data(name, dataset):
-        with suppress(UserError):
-            # Parsing the annotations of Kinetics takes several seconds, and counting their lines almost none.
-            if shards_for(_min_num_videos(dataset)) == MAX_AUTO_SHARDS:
-                return MAX_AUTO_SHARDS
-            return _shards_for_work(dataset, len(apply_filter(read_listing(dataset).videos, dataset.filter)))
-    return None
-
-
-def with_shards(configuration: Config, layouts: Sequence[Layout]) -> Config:
-    """Fill in ``num_shards`` for each dataset that lacks it and whose videos can be counted."""
-    datasets = dict(configuration.datasets)
-    for name, dataset in datasets.items():
-        if dataset.num_shards is None and dataset.subset_of is None:
-            datasets[name] = dataset.model_copy(update={"num_shards": _automatic_shards(layouts, name, dataset)})
-    for name, dataset in datasets.items():
-        if dataset.subset_of is not None:
-            datasets[name] = dataset.model_copy(update={"num_shards": datasets[dataset.subset_of].num_shards})
-    return configuration.model_copy(update={"datasets": datasets})
 
 
 def load_plan(

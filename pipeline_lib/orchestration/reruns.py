@@ -95,6 +95,25 @@ def _without_locations(description: dict[str, Any]) -> dict[str, Any]:
     return description
 
 
+def _manifest_changes(recorded: dict[str, Any], current: dict[str, Any]) -> list[str]:
+    """List the settings and annotation files that differ from a manifest's. Moved or deleted files do not count."""
+    settings = []
+    for description in (recorded, current):
+        dataset = copy.deepcopy(description["parameters"]["dataset"])
+        convert_paths(dataset, lambda _: "a file")
+        settings.append({key: value for key, value in dataset.items() if key not in ("videos", "replacements")})
+
+    known_digests = {None, *recorded["inputs"].values()}
+    edited_files = [file for file, value in current["inputs"].items() if value not in known_digests]
+    return [*differences(*settings), *(f"{file} changed" for file in edited_files)]
+
+
+def _is_complete(artifact: Path, result: Mapping[str, Any]) -> bool:
+    """Return whether a result in the ledger is the current version of its artifact, and has all of its files."""
+    is_current = ledger.current_digest(artifact) == result["digest"]
+    return is_current and all((artifact.parent / name).exists() for name in result["files"])
+
+
 def new_invocation_id() -> str:
     """Return a unique name for an invocation that starts now."""
     return f"{datetime.datetime.now():%Y%m%d-%H%M%S}-{secrets.token_hex(2)}"
@@ -194,7 +213,8 @@ class Reruns:
         """Decide whether an artifact is up to date, can be restored, or has to be computed."""
         if name not in self._decisions:
             job = self.job(name)
-            decision = self._prefer_shared(job, self._decide(job))
+            is_kept = job.stage == "manifest" and self.plan.dataset(Path(name).parent.name).keep_manifest
+            decision = self._keep_manifest(job) if is_kept else self._prefer_shared(job, self._decide(job))
             if self.is_forced(name):
                 # The result of a forced job is unknown, so the downstream jobs are scheduled too.
                 decision = replace(decision, action="run", result=None, reason="forced")
@@ -296,8 +316,7 @@ class Reruns:
 
         decision = Decision("done", state, description, result)
         path = self.layout.root / job.name
-        current = ledger.current_digest(path)
-        if current == result["digest"] and all((path.parent / name).exists() for name in result["files"]):
+        if _is_complete(path, result):
             if state.description == description and self.layout.token(job.name, state.token).exists():
                 return decision
             if job.stage not in ledger.UNVERSIONED:
@@ -305,10 +324,39 @@ class Reruns:
         elif ledger.is_stored(path, result["digest"]):
             return replace(decision, action="restore", reason="restored from an earlier run, not recomputed")
         elif job.is_intermediate:
-            if current is None and path.exists():
+            if path.exists() and ledger.current_digest(path) is None:
                 return replace(decision, action="run", reason="corrupt")
             return replace(decision, action="lazy")
         return replace(decision, action="run", result=None, reason="missing or corrupt")
+
+    def _keep_manifest(self, job: Job) -> Decision:
+        """Take a recorded manifest as up to date, whatever has happened to its videos and to the code that built it.
+
+        Raises:
+            UserError: If there is no complete manifest, or if the user has also asked for a different one.
+        """
+        path = self.layout.root / job.name
+        key = f"datasets.{path.parent.name}.keep_manifest"
+        remedy = f"To build a new manifest, which needs the videos, set {key} to false."
+        state = read_state(self.layout, job.name)
+        result = state.results.get(digest(state.description))
+        if result is None or not _is_complete(path, result):
+            record = self.layout.token(job.name, "state.json").parent
+            raise UserError(
+                f"{key}: there is no complete manifest to keep. Check `output`, or restore the folders {path.parent} "
+                f"and {record}. {remedy}"
+            )
+        if self.is_forced(job.name):
+            raise UserError(f"{key}: a kept manifest cannot be forced. Force only other rules. {remedy}")
+
+        changes = _manifest_changes(state.description, describe(job, {}, State(), lambda _: {}))
+        if changes:
+            raise UserError(
+                f"{key}: the kept manifest does not have these changes: {first_few(changes, _MAX_CHANGES)}. Undo them, "
+                f"or select its videos with a dataset that is a `subset_of` this one. {remedy}"
+            )
+        has_token = self.layout.token(job.name, state.token).exists()
+        return Decision("done" if has_token else "restore", state, state.description, result)
 
     def token(self, name: str) -> str:
         """Return the token file to request from Snakemake. It exists only if the artifact is up to date."""
@@ -534,15 +582,26 @@ def unreferenced(layout: Layout, plans: Sequence[Reruns]) -> Iterator[Path]:
     for pattern, file in _RESULT_FOLDERS.items():
         for folder in sorted(filter(Path.is_dir, layout.root.glob(pattern))):
             artifacts = [*folder.glob("[0-9]*.h5"), *folder.glob("[0-9]*.parquet")] or [folder / file]
-            if all(_versions_in_use(reruns, artifact) == set() for reruns in plans for artifact in artifacts):
+            unused = [path for path in artifacts if all(_versions_in_use(reruns, path) == set() for reruns in plans)]
+            if unused == artifacts:
                 yield folder
                 continue
+            for shard in sorted(unused):
+                if _is_left_over(layout, shard):
+                    yield from filter(Path.exists, ledger.files_of(shard))
             for version in sorted(folder.glob(f"{ledger.VERSIONS}/*/*")):
                 # Unfinished work is stored under the name of its folder: `checkpoints`, or `.NAME.part`.
                 name = version.parent.name.removeprefix(".").removesuffix(".part").replace("checkpoints", WEIGHTS)
                 in_use = [_versions_in_use(reruns, folder / name) for reruns in plans]
                 if all(versions is not None and version.name not in versions for versions in in_use):
                     yield version
+
+
+def _is_left_over(layout: Layout, shard: Path) -> bool:
+    """Return whether a shard is from a time when its dataset's manifest had more shards than it has now."""
+    dataset = shard.relative_to(layout.root).parts[1]
+    number = shard.name.partition(".")[0]
+    return layout.summary(dataset).is_file() and not layout.shard_list(dataset, number).is_file()
 
 
 def _versions_in_use(reruns: Reruns, artifact: Path) -> set[str] | None:

@@ -16,7 +16,7 @@ from typing import Any
 
 import pandas as pd
 
-from pipeline_lib.artifacts.layout import Layout
+from pipeline_lib.artifacts.layout import Layout, shard_names
 from pipeline_lib.artifacts.manifest_summary import shard_owner
 from pipeline_lib.artifacts.stage import read_sidecar
 from pipeline_lib.config.job_specs import PrintedNumbers, ReportedExperiment
@@ -350,9 +350,10 @@ def motion_shards(layout: Layout, phases: Iterable[Phase]) -> set[Path]:
     for phase in phases:
         spec = phase.spec
         if spec.get("motion") and layout.summary(spec["dataset"]).is_file():
-            pattern = layout.motion(shard_owner(layout, spec["dataset"]), spec["frame_format"], spec["motion"], "*")
-            shards.update(pattern.parent.glob(pattern.name))
-    return shards
+            owner = shard_owner(layout, spec["dataset"])
+            for shard in shard_names(spec["num_shards"]):
+                shards.add(layout.motion(owner, spec["frame_format"], spec["motion"], shard))
+    return set(filter(Path.exists, shards))
 
 
 def _resource_cells(trainings: Sequence[dict[str, Any]]) -> dict[str, str]:

@@ -8,15 +8,28 @@ from pydantic import Json, PositiveInt
 from pipeline_lib.artifacts.ledger import EVERYTHING, read_state
 from pipeline_lib.config import stage_modules
 from pipeline_lib.config.base import non_default
-from pipeline_lib.config.data import check_data
+from pipeline_lib.config.data import DatasetConfig, check_data
 from pipeline_lib.config.job_specs import ManifestSpec
 from pipeline_lib.planning.interface import JobContext, JobPlan
 
 
-def plan_job(jobs: JobContext, wildcards: Mapping[str, str]) -> JobPlan:
-    """Plan a manifest. Videos that no job makes enter its key through a listing of their folders."""
+def _videos_fingerprint(jobs: JobContext, name: str, dataset: DatasetConfig) -> str | None:
+    """Fingerprint a dataset's videos. They count as unchanged if the manifest is kept, or if listing them times out."""
     from pipeline_lib.datasets.matching import videos_fingerprint
 
+    if not dataset.keep_manifest:
+        roots = [*dataset.videos, *dataset.replacements]
+        try:
+            return videos_fingerprint(roots, dataset.format_entry.folders_of_frames, jobs.scan_timeout)
+        except TimeoutError:
+            jobs.unscanned.append(name)
+    recorded = read_state(jobs.layout, jobs.name(jobs.layout.summary(name))).description
+    fingerprint: str | None = recorded.get("parameters", {}).get("videos")
+    return fingerprint
+
+
+def plan_job(jobs: JobContext, wildcards: Mapping[str, str]) -> JobPlan:
+    """Plan a manifest. Videos that no job makes enter its key through a listing of their folders."""
     name = wildcards["dataset"]
     check_data(f"The manifest of {name}", [name], jobs.config.datasets)
     spec = jobs.plan.manifest(name)
@@ -25,13 +38,7 @@ def plan_job(jobs: JobContext, wildcards: Mapping[str, str]) -> JobPlan:
 
     parameters = non_default(spec)
     if dataset.subset_of is None and not is_synthetic:
-        roots = [*dataset.videos, *dataset.replacements]
-        try:
-            parameters["videos"] = videos_fingerprint(roots, dataset.format_entry.folders_of_frames, jobs.scan_timeout)
-        except TimeoutError:
-            jobs.unscanned.append(name)
-            recorded = read_state(jobs.layout, jobs.name(jobs.layout.summary(name))).description
-            parameters["videos"] = recorded.get("parameters", {}).get("videos")
+        parameters["videos"] = _videos_fingerprint(jobs, name, dataset)
 
     return JobPlan(
         parameters,

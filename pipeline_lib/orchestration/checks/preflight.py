@@ -31,6 +31,7 @@ from pipeline_lib.manifest.findings import NO_CLASS, UNEVEN_SPLIT
 from pipeline_lib.manifest.summarize import one_line, read_findings, with_details_command
 from pipeline_lib.models.pretrained.sources import SOURCES
 from pipeline_lib.orchestration.checks.config_references import check_experiments
+from pipeline_lib.orchestration.checks.deleted_videos import deleted_video_problems
 from pipeline_lib.orchestration.checks.pretrained import check_starts, fetch_named_weights, unfetchable_weights
 from pipeline_lib.orchestration.estimate import dataset_size, remaining_cost
 from pipeline_lib.orchestration.reruns import Reruns
@@ -89,6 +90,9 @@ class Preflight:
     def check(self) -> None:
         """Raise one ``UserError`` that lists every problem that the pending jobs are known to have."""
         names = self._pending()
+        for problem in deleted_video_problems(self.reruns, names):
+            self._refuse_to_start(problem)
+
         jobs = list(self._network_jobs(names))
         if self.reruns.flags.is_dry_run or not self.has_run:
             # A target that is given as a file has not been through these two checks yet.

@@ -50,6 +50,8 @@ def take_snapshot(plan: Plan, project: Path, invocation_id: str) -> Path:
     _copy_plugins(folder)
 
     stored = {"values": plan.sources.values, "sweep_points": plan.sources.sweep_points, "base": str(plan.base)}
+    # Cluster jobs must not choose these again, from annotations that may have changed in the meantime.
+    stored["num_shards"] = {name: dataset.shards for name, dataset in plan.configuration.datasets.items()}
     (folder / "config.json").write_text(json.dumps(stored, default=str), encoding="utf-8")
     return folder
 
@@ -65,6 +67,11 @@ def load_snapshot_plan(folder: Path) -> Plan:
     sweep_points = {name: SweepPoint(*point) for name, point in stored["sweep_points"].items()}
     sources = Sources(stored["values"], sweep_points=sweep_points)
     configuration = validate(sources, Path(stored["base"]))
+    datasets = {
+        name: dataset.model_copy(update={"num_shards": stored["num_shards"][name]})
+        for name, dataset in configuration.datasets.items()
+    }
+    configuration = configuration.model_copy(update={"datasets": datasets})
     return Plan(configuration, sources, code_folder(folder) / CONFIGURATION_FILE)
 
 

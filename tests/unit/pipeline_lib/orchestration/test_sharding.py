@@ -1,15 +1,21 @@
-"""Test that the number of shards depends on the number of videos, and is fixed once used."""
+"""Test that the number of shards depends on the number of videos, and changes only if they change a lot."""
 
 import os
+import shutil
 from pathlib import Path
 from typing import Any
 
 import pytest
+from hypothesis import example, given, settings
+from hypothesis import strategies as st
+from ledger_entries import decide, update
+from tiny_lab import Lab
 
-from pipeline_lib.artifacts.checksums import write_checked_json
-from pipeline_lib.artifacts.ledger import State, write_state
-from pipeline_lib.orchestration.plan import shards_for
-from pipeline_lib.orchestration.reruns import Reruns
+from pipeline_lib.orchestration.estimate import dataset_size
+from pipeline_lib.orchestration.plan import Plan, load_plan
+from pipeline_lib.orchestration.reruns import Reruns, unreferenced
+from pipeline_lib.orchestration.runtime.snapshot import load_snapshot_plan, take_snapshot
+from pipeline_lib.orchestration.sharding import shards_for
 
 
 def folder_of(path: Path, num_videos: int, num_bytes: int) -> Path:
@@ -53,23 +59,109 @@ def test_twelve_videos_get_two_shards_by_default(planned: Any, tmp_path: Path) -
     assert planned().configuration.datasets["synthetic"].shards == 2
 
 
-def test_adding_videos_does_not_change_a_shard_count_in_use(planned: Any, tmp_path: Path) -> None:
-    plan = planned(overlay(tmp_path, 12))
-    summary = plan.layout.summary("mine")
-    summary.parent.mkdir(parents=True)
-    record = {"parameters": {"dataset": {"num_shards": 2}}, "inputs": {}, "code": "", "digest": ""}
-    write_checked_json(summary, {"provenance": record})
-    more = overlay(tmp_path, 200)
-    assert planned(more).configuration.datasets["mine"].shards == 2
-    # The ledger keeps the number when the manifest is deleted.
-    name = plan.layout.key(summary)
-    write_state(plan.layout, name, State(), {"parameters": Reruns(plan).job(name).parameters})
-    summary.unlink()
-    assert planned(more).configuration.datasets["mine"].shards == 2
-    # Planning alone, as in a dry run, does not fix the count.
-    plan.layout.token(name, "state.json").unlink()
-    Reruns(plan).request([summary])
-    assert planned(more).configuration.datasets["mine"].shards == 8
+def kinetics_lists(folder: Path, num_videos: int, **changes: Any) -> dict[str, Any]:
+    """Configure Kinetics with lists of this many videos, whose manifest needs no files."""
+    folder.mkdir(exist_ok=True)
+    annotations = {}
+    for subset, count in (("train", num_videos - 2), ("validation", 2)):
+        rows = [f"{'ab'[index % 2]},{subset[0]}{index:010d},0,10,{subset}\n" for index in range(count)]
+        annotations[subset] = str(folder / f"{subset}.csv")
+        Path(annotations[subset]).write_text("".join(["label,youtube_id,time_start,time_end,split\n", *rows]))
+    dataset = {"annotations": annotations, "videos": [], "probe": "none"} | changes
+    return {"output": str(folder / "output"), "datasets": {"kinetics400": dataset}}
+
+
+def plan_of(changes: dict[str, Any]) -> Plan:
+    return load_plan(None, changes=changes, requested=["baseline_k400"])
+
+
+def built(changes: dict[str, Any]) -> Plan:
+    plan = plan_of(changes)
+    update(plan, plan.layout.summary("kinetics400"))
+    return plan
+
+
+def shards(plan: Plan) -> int:
+    return plan.configuration.datasets["kinetics400"].shards
+
+
+@pytest.mark.slow
+@settings(max_examples=6, deadline=None)
+@given(sizes=st.lists(st.integers(4, 2000), min_size=2, max_size=4))
+@example(sizes=[20, 38, 70, 130, 250, 480])
+@example(sizes=[399, 400, 401, 399])
+@example(sizes=[1700, 12, 1700])
+def test_the_number_of_shards_follows_any_sequence_of_lists(
+    tmp_path_factory: pytest.TempPathFactory, sizes: list[int]
+) -> None:
+    folder = tmp_path_factory.mktemp("lab")
+    num_shards = shards(built(kinetics_lists(folder, sizes[0])))
+    for before, size in zip(sizes, sizes[1:], strict=False):
+        changes = kinetics_lists(folder, size)
+        plan = built(changes)
+        fresh = shards_for(size)
+        if abs(size - before) < num_shards:
+            assert shards(plan) == num_shards
+        elif max(size / before, before / size) >= 2:
+            assert shards(plan) == fresh
+        else:
+            assert fresh / 2 <= shards(plan) <= 2 * fresh
+
+        num_shards = shards(plan)
+        assert len(list(plan.layout.shard_list("kinetics400", "000").parent.iterdir())) == num_shards
+        assert decide(plan_of(changes), plan.layout.summary("kinetics400")).action == "done"
+
+
+def test_the_full_lists_get_the_shards_and_the_estimate_of_a_new_folder(tmp_path: Path) -> None:
+    sample = built(kinetics_lists(tmp_path, 12))
+    assert (shards(sample), dataset_size(sample, "kinetics400").basis) == (2, "the manifest")
+
+    plan = plan_of(kinetics_lists(tmp_path, 2000))
+    assert (shards(plan), dataset_size(plan, "kinetics400").videos) == (32, 2000)
+    assert shards(plan_of(kinetics_lists(tmp_path, 110_000))) == 256
+    assert shards(plan_of(kinetics_lists(tmp_path, 2000, num_shards=2))) == 2
+
+
+def test_a_few_more_videos_keep_the_number_of_shards_even_if_the_manifest_is_deleted(tmp_path: Path) -> None:
+    plan = built(kinetics_lists(tmp_path, 99))
+    more = kinetics_lists(tmp_path, 110)
+    assert (shards_for(110), shards(plan_of(more))) == (8, 4)
+    shutil.rmtree(plan.layout.manifest_folder("kinetics400"))
+    assert shards(plan_of(more)) == 4
+
+
+def test_a_shared_store_sets_the_number_of_shards_only_if_it_has_about_the_same_videos(tmp_path: Path) -> None:
+    store = built(kinetics_lists(tmp_path / "alice", 400, num_shards=3))
+    shared = {"shared_store": str(store.layout.root)}
+    assert shards(plan_of(kinetics_lists(tmp_path / "bob", 400) | shared)) == 3
+    assert shards(plan_of(kinetics_lists(tmp_path / "bob", 2000) | shared)) == 32
+
+
+def test_a_number_of_shards_that_was_set_for_a_few_downloaded_videos_is_not_kept(tmp_path: Path) -> None:
+    (tmp_path / "videos").mkdir()
+    for name in ("t0000000000", "t0000000001", "v0000000000"):
+        (tmp_path / "videos" / f"{name}_000000_000010.mp4").touch()
+    partial = {"videos": [str(tmp_path / "videos")], "max_reject_fraction": 1.0}
+    built(kinetics_lists(tmp_path, 400, num_shards=2, **partial))
+    assert shards(plan_of(kinetics_lists(tmp_path, 400, **partial))) == 16
+
+
+def test_cluster_jobs_keep_the_number_of_shards_of_their_run(repository: Path, tmp_path: Path) -> None:
+    snapshot = take_snapshot(built(kinetics_lists(tmp_path, 12)), repository, "test")
+    kinetics_lists(tmp_path, 2000)
+    assert shards(load_snapshot_plan(snapshot)) == 2
+
+
+def test_only_shards_that_the_manifest_no_longer_has_are_garbage(repository: Path, tmp_path: Path) -> None:
+    lab = Lab(repository, tmp_path)
+    many, few = (lab.plan({"datasets": {"mine": {"num_shards": number}}}) for number in (3, 2))
+    frames = many.replicate("teacher_demo").training_shards[:3]
+    update(many, *frames)
+    assert not list(unreferenced(few.layout, [Reruns(few)]))
+
+    update(few, *frames[:2])
+    garbage = set(unreferenced(few.layout, [Reruns(few)]))
+    assert garbage & set(frames) == {frames[2]}
 
 
 def test_each_selection_has_its_own_report_page(planned: Any) -> None:

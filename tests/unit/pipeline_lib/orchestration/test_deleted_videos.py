@@ -1,0 +1,153 @@
+"""Test that deleted videos never cost finished work, and that a kept manifest makes them unnecessary."""
+
+import shutil
+from pathlib import Path
+from typing import Any
+
+import pytest
+from ledger_entries import update
+from tiny_lab import ROWS, Lab
+
+from pipeline_lib.artifacts import fingerprint
+from pipeline_lib.artifacts.provenance import artifact_digest
+from pipeline_lib.config.data import check_data
+from pipeline_lib.evaluation.timing import time_inference
+from pipeline_lib.orchestration.checks.preflight import Preflight
+from pipeline_lib.orchestration.plan import Plan
+from pipeline_lib.orchestration.reruns import Reruns
+from pipeline_lib.orchestration.runtime.flags import Flags
+from pipeline_lib.utils.errors import UserError
+
+
+def dataset(**values: Any) -> dict[str, Any]:
+    return {"datasets": {"mine": values}}
+
+
+KEEP = dataset(keep_manifest=True)
+FORCE_MANIFEST = Flags(forced=frozenset({"manifest"}))
+
+
+def frames(plan: Plan) -> list[Path]:
+    return plan.replicate("teacher_demo").training_shards[:2]
+
+
+def pending(plan: Plan, flags: Flags | None = None) -> list[str]:
+    """Check the jobs of the frames as the workflow does before it starts, and return them."""
+    check_data("The test", ["mine"], plan.configuration.datasets)
+    reruns = Reruns(plan, flags)
+    reruns.request(frames(plan))
+    Preflight(reruns, print).check()
+    return list(reruns.planned_jobs())
+
+
+@pytest.fixture
+def lab(repository: Path, tmp_path: Path) -> Lab:
+    lab = Lab(repository, tmp_path)
+    plan = lab.plan()
+    update(plan, *frames(plan))
+    return lab
+
+
+@pytest.mark.parametrize("patterns", [["videos/train0.mp4"], ["videos/*"], ["videos"], ["videos", "list.csv"]])
+def test_deleted_videos_stop_the_run_until_the_manifest_is_kept(lab: Lab, patterns: list[str]) -> None:
+    for path in [path for pattern in patterns for path in lab.folder.glob(pattern)]:
+        shutil.rmtree(path) if path.is_dir() else path.unlink()
+    with pytest.raises(UserError, match=r"datasets\.mine\.keep_manifest"):
+        pending(lab.plan())
+    assert not pending(lab.plan(KEEP))
+    assert not pending(lab.plan(KEEP, dataset(videos=[])))
+
+
+def test_a_video_is_dropped_if_its_row_is_removed_or_the_manifest_is_forced(lab: Lab) -> None:
+    (lab.folder / "videos/train0.mp4").unlink()
+    assert pending(lab.plan(), FORCE_MANIFEST)
+    lab.write_list({name: row for name, row in ROWS.items() if name != "train0"})
+    assert pending(lab.plan())
+
+
+def test_moved_and_added_videos_do_not_stop_the_run(lab: Lab) -> None:
+    (lab.folder / "videos").rename(lab.folder / "moved")
+    (lab.folder / "moved/new.mp4").rename(lab.folder / "moved/newer.mp4")
+    assert pending(lab.plan(dataset(videos=[str(lab.folder / "moved")])))
+
+
+@pytest.mark.parametrize(("num_deleted", "stops"), [(1, False), (4, True), (8, True)])
+def test_a_dataset_without_annotations_may_lose_only_a_few_videos(
+    repository: Path, tmp_path: Path, num_deleted: int, stops: bool
+) -> None:
+    lab = Lab(repository, tmp_path)
+    (tmp_path / "videos/new.mp4").unlink()
+    videos = []
+    for name, (label, _) in ROWS.items():
+        (tmp_path / "videos" / label).mkdir(exist_ok=True)
+        videos.append((tmp_path / "videos" / f"{name}.mp4").rename(tmp_path / "videos" / label / f"{name}.mp4"))
+    as_folder = dataset(format="folder", annotations={"train": None})
+    update(lab.plan(as_folder), *frames(lab.plan(as_folder)))
+
+    for video in videos[:num_deleted]:
+        video.unlink()
+    if stops:
+        with pytest.raises(UserError, match="keep_manifest"):
+            pending(lab.plan(as_folder))
+    else:
+        assert pending(lab.plan(as_folder))
+    assert not pending(lab.plan(as_folder, KEEP))
+
+
+def test_a_lost_shard_needs_only_its_own_videos(lab: Lab) -> None:
+    plan = lab.plan(KEEP)
+    frames(plan)[0].unlink()
+    (lab.folder / "videos").rename(lab.folder / "backup")
+    with pytest.raises(UserError, match=r"000\.h5"):
+        pending(plan)
+
+    (lab.folder / "videos").mkdir()
+    for name in ROWS:
+        if f"{name}.mp4" in plan.layout.shard_list("mine", "000").read_text():
+            shutil.copy(lab.folder / "backup" / f"{name}.mp4", lab.folder / "videos")
+    assert pending(plan) == update(plan, *frames(plan)) == [plan.layout.key(frames(plan)[0])]
+
+
+def test_a_kept_manifest_survives_an_update_and_the_loss_of_its_token(
+    lab: Lab, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    lock = fingerprint.read_lock()
+    lock["versions"]["manifest"] += 1
+    monkeypatch.setattr(fingerprint, "read_lock", lambda: lock)
+    assert pending(lab.plan())
+
+    shutil.rmtree(lab.folder / "videos")
+    plan = lab.plan(KEEP)
+    assert not pending(plan)
+    next(plan.layout.root.glob(".jobs/manifests/mine/summary.json/done-*")).unlink()
+    update(plan, *frames(plan))
+    assert not pending(plan)
+
+
+def test_a_kept_manifest_refuses_every_change_that_it_would_ignore(lab: Lab) -> None:
+    with pytest.raises(UserError, match="forced"):
+        pending(lab.plan(KEEP), FORCE_MANIFEST)
+    with pytest.raises(UserError, match="min_frames"):
+        pending(lab.plan(KEEP, dataset(min_frames=9)))
+    with pytest.raises(UserError, match="no complete manifest"):
+        pending(lab.plan(KEEP, {"output": str(lab.folder / "other")}))
+    lab.write_list(ROWS | {"train0": ("b", "train")})
+    with pytest.raises(UserError, match=r"list\.csv"):
+        pending(lab.plan(KEEP))
+
+
+@pytest.mark.slow
+def test_training_without_the_videos_gives_the_same_weights(lab: Lab) -> None:
+    reference = lab.plan({"output": str(lab.folder / "reference")})
+    expected = reference.replicate("teacher_demo").weights
+    update(reference, expected)
+
+    shutil.rmtree(lab.folder / "videos")
+    (lab.folder / "list.csv").unlink()
+    subset = {"datasets": {"part": {"subset_of": "mine", "filter": {"total": {"train": 2}}}}}
+    experiment = {"extends": "teacher_demo", "dataset": "part", "init_from": "teacher_demo"}
+    plan = lab.plan(KEEP, subset, {"experiments": {"tuned": experiment}})
+    update(plan, *plan.results("teacher_demo"), *plan.results("tuned"))
+
+    assert artifact_digest(plan.replicate("teacher_demo").weights) == artifact_digest(expected)
+    assert time_inference(plan.timing("teacher_demo"), plan.layout.root) == {"networks": {}}
