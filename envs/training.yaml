@@ -25,6 +25,7 @@ dependencies:
   - flatbuffers==26.12.11
   - fsspec==2026.9.0
   - future==1.0.0
+  - google-crc32c==1.9.1
   - grpcio==1.86.1
   - h11==0.16.0
   - h5py==3.16.0

@@ -246,7 +246,7 @@ class ClipAdapter(Adapter):
         """Return the protocol that the model was evaluated with, changed by any arguments that are not None."""
         values = dict(self.trained.config.protocol or EvalConfig())
         if num_clips not in (None, values["num_clips"]):
-            values |= {"num_clips": num_clips, "min_frames": None, "max_frames": None}
+            values |= {"num_clips": num_clips, "min_frames": None, "max_frames": None, "max_clip_frames": None}
         if num_crops is not None:
             values["num_crops"] = num_crops
         try:

@@ -38,7 +38,7 @@ from pipeline_lib.utils.safe_load import parse_json
 # The largest JSON header that the safetensors format allows.
 MAX_HEADER_BYTES = 100_000_000
 
-FORMAT_VERSION = 5
+FORMAT_VERSION = 6
 """Version of the weights file format: the tensor names and the inference config. Newer files are refused."""
 
 CHECKSUMS = "checksums"

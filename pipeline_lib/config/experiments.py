@@ -3,6 +3,7 @@
 import re
 from collections.abc import Mapping
 from copy import deepcopy
+from pathlib import Path
 from typing import Annotated, Any, Literal
 
 from pydantic import AfterValidator, Field, NonNegativeInt, PositiveInt, model_validator
@@ -35,13 +36,26 @@ IMPORTED = "imported/"
 """Values of ``init_from`` that are not experiments. ``IMPORTED`` is the name prefix of imported weights."""
 CHECKPOINT_FILES = "files/"
 """The name prefix, after ``IMPORTED``, of the weights that are converted from a user's checkpoint file."""
+VIEW_KEYS = {"num_clips", "num_crops", "num_frames", "min_frames", "max_frames", "max_clip_frames", "crop"}
+"""The settings of a protocol that select the clips and crops of a video."""
 
 
 def is_checkpoint_file(init_from: str) -> bool:
-    """Return whether a value of ``init_from`` is the path of a file, rather than a name."""
+    """Return whether a value of ``init_from`` is the path of a checkpoint, rather than a name."""
     if init_from.startswith(IMPORTED):
         return False
     return "." in init_from or ("/" in init_from and not init_from.startswith(PUBLISHERS))
+
+
+def checkpoint_file(path: Path) -> Path:
+    """Resolve the folder, prefix or any file of a TensorFlow checkpoint to its ``.index``. Keep other paths."""
+    if path.is_dir():
+        indexes = sorted(path.glob("*.index"))
+        if len(indexes) != 1:
+            raise UserError(f"{path} holds {len(indexes)} TensorFlow checkpoints (*.index). Name one checkpoint file.")
+        return indexes[0]
+    index = path.with_name(re.sub(r"\.(meta|data-\d+-of-\d+)$", "", path.name) + ".index")
+    return index if index.is_file() else path
 
 
 def qualify_weights_name(init_from: str) -> str:
@@ -90,9 +104,9 @@ class Experiment(Section):
     """Experiment whose trained model is the frozen teacher."""
     init_from: InitialWeights = RANDOM
     """Initial weights: ``random``; ``imagenet`` (the pretrained 2D counterpart, inflated to 3D, unless the top-level
-    ``init_from`` overrides it); published weights, such as ``torchvision/s3d``; the path of a checkpoint file; the name
-    of an experiment; or ``imported/NAME``. If the weights are for another modality, their first convolution is
-    converted."""
+    ``init_from`` overrides it); published weights, such as ``torchvision/s3d``; the path of a checkpoint file, or of a
+    TensorFlow checkpoint's folder; the name of an experiment; or ``imported/NAME``. If the weights are for another
+    modality, their first convolution is converted."""
     flow_init_from: InitialWeights | None = None
     """With ``rgb+flow``: the initial weights of the flow stream, in any form of ``init_from`` except ``imagenet``. If
     null, the stream is initialized randomly."""
@@ -112,8 +126,7 @@ class Experiment(Section):
 
     def protocol(self, name: str, protocols: "Mapping[str, EvalConfig]") -> "EvalConfig":
         """Look up a protocol in ``protocols``, and apply ``views`` to it."""
-        keys = {"num_clips", "num_crops", "num_frames", "min_frames", "max_frames", "crop"}
-        return protocols[name].model_copy(update=protocols[self.views or name].model_dump(include=keys))
+        return protocols[name].model_copy(update=protocols[self.views or name].model_dump(include=VIEW_KEYS))
 
     @property
     def networks(self) -> dict[str, ModelConfig]:
@@ -177,6 +190,9 @@ class EvalConfig(Section):
     250 frames on Mini-Kinetics and 64 on Something-Something, without specifying the padding."""
     max_frames: PositiveInt | None = None
     """With ``all_frames``: truncate longer clips to this many frames."""
+    max_clip_frames: PositiveInt | None = Field(default=None, exclude_if=lambda value: value is None)
+    """With ``all_frames``: split a video with more frames than this into consecutive clips of equal length, and average
+    their predictions. This limits the memory that the network needs."""
     num_crops: Literal[1, 3] = 1
     num_frames: PositiveInt | None = None
     """Frames per clip. If null, the recipe's value is used."""
@@ -202,7 +218,7 @@ class EvalConfig(Section):
 
     @model_validator(mode="after")
     def _check_clip_lengths(self) -> "EvalConfig":
-        for key in ("min_frames", "max_frames"):
+        for key in ("min_frames", "max_frames", "max_clip_frames"):
             if getattr(self, key) is not None and self.num_clips != "all_frames":
                 raise ValueError(f"{key}: applies only with `num_clips: all_frames`; otherwise use `num_frames`")
         if self.min_frames is not None and self.max_frames is not None and self.min_frames > self.max_frames:

@@ -174,7 +174,7 @@ def frame_indices(
 
 
 def whole_length(protocol: EvalConfig, num_frames: int, stride: float, video_frames: int) -> int:
-    """Return the length of the single whole-video clip used by ``num_clips: all_frames``.
+    """Return the number of frames that ``num_clips: all_frames`` takes from a video.
 
     Args:
         protocol: Gives the bounds ``min_frames`` and ``max_frames``.
@@ -509,7 +509,12 @@ def video_requests(protocol: EvalConfig, sampling: SamplingConfig, video: Stored
             raise UserError("num_clips: a model of frame pairs cannot take `all_frames`; give a number.")
         stride = clip_stride(sampling, video)
         length = whole_length(protocol, num_frames, stride, video.num_frames)
-        clips = [replace(request, stride=stride, num_frames=length)]
+        num_clips = math.ceil(length / (protocol.max_clip_frames or length))
+        clip_length = math.ceil(length / num_clips)
+        # The last clip is moved back by a few frames, so that it ends with the video instead of being padded.
+        offsets = frame_offsets(length, stride)
+        starts = [int(offsets[min(clip * clip_length, length - clip_length)]) for clip in range(num_clips)]
+        clips = [replace(request, start=start, stride=stride, num_frames=clip_length) for start in starts]
     elif sampling.spacing == "segments":
         # Several clips of pairs are spread over the segments. Other clips take the centers, as in PySlowFast's ssv2.py.
         is_spread = frame_offset and protocol.num_clips > 1

@@ -17,6 +17,7 @@ from pipeline_lib.config.experiments import (
     Ensemble,
     EvalConfig,
     Experiment,
+    checkpoint_file,
     is_checkpoint_file,
     member_name,
 )
@@ -177,8 +178,9 @@ class Replicate:
             return str(self._source(init_from))
         if not is_checkpoint_file(init_from):
             return init_from
-        # The name depends on the content, so moving the file retrains nothing, and replacing it does.
-        content = cached_file_digest(Path(init_from).expanduser())
+        # The name depends on the content, so moving the file retrains nothing, and replacing it does. A TensorFlow
+        # index stands for its data, because it holds the checksum of every variable.
+        content = cached_file_digest(checkpoint_file(Path(init_from).expanduser()))
         return IMPORTED + CHECKPOINT_FILES + digest([content, non_default(self.named_model)])[:16]
 
     @cached_property
@@ -201,7 +203,7 @@ class Replicate:
         for key, value, modality in configured:
             name = self._weights_name(value)
             if name.startswith(IMPORTED):
-                file = Path(value).expanduser() if is_checkpoint_file(value) else None
+                file = checkpoint_file(Path(value).expanduser()) if is_checkpoint_file(value) else None
                 starts.append(ImportedStart(key, name, modality, file))
         return starts
 

@@ -3,6 +3,7 @@
 import struct
 from pathlib import Path
 
+import google_crc32c
 import numpy as np
 import torch
 from slim_names import to_slim
@@ -39,22 +40,35 @@ def _field(number: int, value: int | bytes) -> bytes:
     return _varint(8 * number + 2) + _varint(len(value)) + value
 
 
+def _checksum(content: bytes) -> bytes:
+    crc = google_crc32c.value(content)
+    return struct.pack("<I", ((crc >> 15 | crc << 17) + 0xA282EAD8) & 0xFFFFFFFF)
+
+
+def _with_trailer(block: bytes) -> bytes:
+    return block + b"\0" + _checksum(block + b"\0")
+
+
 def _block(entries: dict[str, bytes]) -> bytes:
     rows = (b"\0" + _varint(len(key)) + _varint(len(value)) + key.encode() + value for key, value in entries.items())
     return b"".join(rows) + struct.pack("<II", 0, 1)
 
 
 def save_tensorflow(folder: Path, variables: dict[str, np.ndarray]) -> Path:
-    """Write float32 variables as ``model.ckpt.index`` and its data file, without checksums. Return the folder."""
+    """Write float32 variables as ``model.ckpt.index`` and its data file, and return the folder."""
     folder.mkdir(parents=True)
     entries = {"": _field(1, 1)}
     with open(folder / "model.ckpt.data-00000-of-00001", "wb") as data:
         for name, array in sorted(variables.items()):
             shape = b"".join(_field(2, _field(1, size)) for size in array.shape)
             entries[name] = _field(1, 1) + _field(2, shape) + _field(4, data.tell()) + _field(5, array.nbytes)
+            entries[name] += bytes([8 * 6 + 5]) + _checksum(array.tobytes())
             data.write(array.tobytes())
     block = _block(entries)
     index = _block({"~": _varint(0) + _varint(len(block))})
+    block = _with_trailer(block)
     footer = (bytes(2) + _varint(len(block)) + _varint(len(index))).ljust(40, b"\0")
-    (folder / "model.ckpt.index").write_bytes(block + index + footer + struct.pack("<Q", 0xDB4775248B80FB57))
+    (folder / "model.ckpt.index").write_bytes(
+        block + _with_trailer(index) + footer + struct.pack("<Q", 0xDB4775248B80FB57)
+    )
     return folder

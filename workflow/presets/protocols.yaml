@@ -12,6 +12,8 @@ protocols:
   ten_clips_32f: {num_clips: 10, num_crops: 1, num_frames: 32}
   # S3D-G, D3D: one forward pass over all frames of the video.
   all_frames: {num_clips: all_frames, num_crops: 1}
+  # The same in limited memory: a video of more than 300 frames takes several consecutive passes.
+  whole_video: {num_clips: all_frames, max_clip_frames: 300}
   # S3D-G (section 3.3) pads each video to 250 frames for Mini-Kinetics, and to 64 for Something-Something. The paper
   # does not say how, so we loop the video. The alternatives are `pad_mode: clamp` (repeat the last frame) and `pad`
   # (zeros). The reversed protocols test the arrow of time (S3D-G, Table 1).

@@ -6,12 +6,10 @@ TensorFlow checkpoints hold no code.
 """
 
 import io
-import itertools
 import pickle
 import re
 import zipfile
-from collections import defaultdict
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -23,7 +21,7 @@ from torch import Tensor
 
 from pipeline_lib.artifacts.checksums import file_digest
 from pipeline_lib.artifacts.provenance import read_metadata
-from pipeline_lib.config.data import Motion
+from pipeline_lib.config.experiments import checkpoint_file
 from pipeline_lib.config.inference import InferenceConfig
 from pipeline_lib.config.model_registry import INCEPTION, resolve
 from pipeline_lib.config.models import ModelConfig, inflation_incompatibilities
@@ -33,6 +31,7 @@ from pipeline_lib.models.initialize import describe_mismatch, transferable_tenso
 from pipeline_lib.models.io import load_weights, save_weights
 from pipeline_lib.models.pretrained.key_maps import NameMap
 from pipeline_lib.models.pretrained.sources import SOURCES, Source, find_source
+from pipeline_lib.models.pretrained.tensorflow_checkpoint import read_variables
 from pipeline_lib.utils.errors import UserError, first_few
 from pipeline_lib.utils.safe_load import ArraysUnpickler
 
@@ -49,30 +48,14 @@ EXPORT_TO_NPZ = (
     "and import weights.npz."
 )
 
-_TABLE_MAGIC = bytes.fromhex("57fb808b247547db")
-_TABLE_FOOTER_BYTES = 48
-# DataType in tensorflow/core/framework/types.proto.
-_TF_DTYPES = {1: "<f4", 2: "<f8", 3: "<i4", 9: "<i8", 19: "<f2"}
-
 # Keys that a checkpoint may omit: unused BatchNorm counters and the input normalization.
 OPTIONAL = ("num_batches_tracked", "input_scale", "input_shift")
-
-
-def checkpoint_file(path: Path) -> Path:
-    """Return the ``.index`` file of a TensorFlow checkpoint (its folder, prefix or any file), else ``path``."""
-    if path.is_dir():
-        indexes = sorted(path.glob("*.index"))
-        if len(indexes) != 1:
-            raise UserError(f"{path} holds {len(indexes)} TensorFlow checkpoints (*.index). Name one checkpoint file.")
-        return indexes[0]
-    index = path.with_name(re.sub(r"\.(meta|data-\d+-of-\d+)$", "", path.name) + ".index")
-    return index if index.is_file() else path
 
 
 def _read_by_format(path: Path) -> Any:
     """Recognize a checkpoint's format by its suffix or first bytes, and return its content."""
     if path.suffix == ".index":
-        return dict(_tensor_bundle(path))
+        return read_variables(path)
 
     with path.open("rb") as file:
         header = file.read(16)
@@ -115,7 +98,7 @@ def read_checkpoint(path: Path) -> dict[str, Tensor]:
     # A corrupt file can raise anything (EOFError, AttributeError, struct.error, …).
     except Exception as error:
         reason = f"{type(error).__name__}: {error}".splitlines()[0]
-        raise UserError(f"{path} cannot be read as a checkpoint; it may be truncated ({reason})") from error
+        raise UserError(f"{path} cannot be read as a checkpoint; it may be truncated or corrupt ({reason})") from error
 
     tensors = _flatten(checkpoint)
     if not tensors:
@@ -140,63 +123,6 @@ def _pickle(path: Path) -> Any:
     if isinstance(first_object, int):
         return torch.load(io.BytesIO(content), map_location="cpu", weights_only=True)
     return first_object
-
-
-def _tensor_bundle(path: Path) -> Iterator[tuple[str, np.ndarray]]:
-    """Yield the variables of a TensorFlow checkpoint, without TensorFlow.
-
-    The index is an uncompressed LevelDB table. It maps "" to a ``BundleHeaderProto``, and each name to a
-    ``BundleEntryProto`` that locates raw bytes in a data file (tensorflow/core/protobuf/tensor_bundle.proto).
-    """
-    table = path.read_bytes()
-    if not table.endswith(_TABLE_MAGIC):
-        raise ValueError("it does not end like a TensorFlow index")
-    footer = io.BytesIO(table[-_TABLE_FOOTER_BYTES:])
-    _meta_index = _varint(footer), _varint(footer)
-    blocks = (_table_block(table, io.BytesIO(handle)) for _, handle in _table_block(table, footer))
-    entries = {name.decode(): _protobuf_fields(value) for name, value in itertools.chain.from_iterable(blocks)}
-    (num_shards,) = entries.pop("")[1]
-    for name, entry in entries.items():
-        # Protobuf omits fields that are 0.
-        dtype, shard, offset, num_bytes = (sum(entry[number]) for number in (1, 3, 4, 5))
-        if dtype not in _TF_DTYPES:
-            continue
-        shape = [sum(_protobuf_fields(axis)[1]) for axis in _protobuf_fields(b"".join(entry[2]))[2]]
-        data = path.with_suffix(f".data-{shard:05d}-of-{num_shards:05d}")
-        if not data.is_file() or data.stat().st_size < offset + num_bytes:
-            raise UserError(f"{data} is missing or truncated. It holds the tensors of {path.name}; download it again.")
-        yield name, np.fromfile(data, np.uint8, num_bytes, offset=offset).view(_TF_DTYPES[dtype]).reshape(shape)
-
-
-def _table_block(table: bytes, handle: io.BytesIO) -> Iterator[tuple[bytes, bytes]]:
-    """Yield the keys and values of the block at ``handle``. Each key is stored as a change to the previous one."""
-    start = _varint(handle)
-    key = b""
-    end = start + _varint(handle)
-    num_restarts = int.from_bytes(table[end - 4 : end], "little")
-    block = io.BytesIO(table[start : end - 4 * (num_restarts + 1)])
-    while block.tell() < len(block.getvalue()):
-        num_kept = _varint(block)
-        num_added = _varint(block)
-        num_value_bytes = _varint(block)
-        key = key[:num_kept] + block.read(num_added)
-        yield key, block.read(num_value_bytes)
-
-
-def _protobuf_fields(message: bytes) -> dict[int, list[Any]]:
-    """Return the values of each field number: integers for varints, and bytes otherwise."""
-    stream = io.BytesIO(message)
-    fields = defaultdict[int, list[Any]](list)
-    while stream.tell() < len(message):
-        number, wire_type = divmod(_varint(stream), 8)
-        value = _varint(stream) if wire_type in (0, 2) else stream.read(4 if wire_type == 5 else 8)
-        fields[number].append(stream.read(value) if wire_type == 2 else value)  # type: ignore[arg-type]
-    return fields
-
-
-def _varint(stream: io.BytesIO) -> int:
-    byte = stream.read(1)[0]
-    return byte if byte < 128 else byte - 128 + 128 * _varint(stream)
 
 
 def _flatten(checkpoint: Any) -> dict[str, Tensor]:
@@ -384,17 +310,13 @@ def convert(
         state["input_shift"] = (0.5 - mean) / std
 
     class_names = classes(source)
-    return state, InferenceConfig(
-        model=model_config,
-        modality="flow" if is_flow else "rgb",
-        two_dimensional=source.two_dimensional,
-        task="classification" if num_classes else None,
-        num_classes=num_classes,
-        classes=class_names if class_names and len(class_names) == num_classes else None,
-        sampling=source.clip,
-        frame_format=source.frame_format,
-        motion=Motion(method="tvl1", bound=20.0) if is_flow else None,
-    )
+    changes = {
+        "model": model_config,
+        "task": "classification" if num_classes else None,
+        "num_classes": num_classes,
+        "classes": tuple(class_names) if class_names and len(class_names) == num_classes else None,
+    }
+    return state, source.config("flow" if is_flow else "rgb").model_copy(update=changes)
 
 
 def import_checkpoint(
@@ -427,6 +349,7 @@ def import_checkpoint(
 
 def import_file(file: Path, out: Path, model: ModelConfig) -> InferenceConfig:
     """Convert a user's checkpoint with ``convert_file``, save it, and return its inference config."""
+    file = checkpoint_file(file)
     state, config = convert_file(file, model)
     _save(out, state, config, file, file.name, "a checkpoint file")
     return config
@@ -462,6 +385,7 @@ def convert_file(file: Path, model: ModelConfig) -> tuple[dict[str, Tensor], Inf
     Raises:
         UserError: If the file is unreadable, or with a list of the tensors that do not fit the model.
     """
+    file = checkpoint_file(file)
     tensors = read_checkpoint(file)
     try:
         if file.suffix == ".safetensors" and "format_version" in read_metadata(file):

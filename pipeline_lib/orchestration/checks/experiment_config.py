@@ -8,7 +8,7 @@ from typing import Any
 from pydantic import ValidationError
 
 from pipeline_lib.config.errors import Checked, problems_of
-from pipeline_lib.config.experiments import IMAGENET, IMPORTED, RANDOM, Experiment, is_checkpoint_file
+from pipeline_lib.config.experiments import IMAGENET, IMPORTED, RANDOM, Experiment, checkpoint_file, is_checkpoint_file
 from pipeline_lib.config.model_options import PluginOptions
 from pipeline_lib.config.model_registry import NETWORKS
 from pipeline_lib.config.models import MIN_SIDE, ModelConfig, incompatibilities
@@ -18,7 +18,7 @@ from pipeline_lib.config.root import Config
 from pipeline_lib.config.training import Recipe
 from pipeline_lib.orchestration.checks.input_size import InputSize
 from pipeline_lib.orchestration.checks.teacher_clips import teacher_clip_problems
-from pipeline_lib.utils.errors import nearest
+from pipeline_lib.utils.errors import UserError, nearest
 
 Problems = Iterator[tuple[str, str]]
 """Dotted configuration keys, each with an error message."""
@@ -257,13 +257,20 @@ class _Checks:
         if key == "init_from" and name == IMAGENET:
             name = RANDOM if self.config.init_from == IMAGENET else self.config.init_from
         if is_checkpoint_file(name):
-            path = Path(name).expanduser()
+            try:
+                path = checkpoint_file(Path(name).expanduser())
+            except UserError as error:
+                yield key, str(error)
+                return
             if not path.is_file():
                 hint = "`flowdistill weights list` shows the names of published weights."
                 yield key, f"there is no checkpoint file {path.absolute()}. {hint}"
         elif not name.startswith(IMPORTED):
-            valid = [RANDOM, *trained_experiments(self.config)]
-            yield from unknown_name(key, "experiment", name, [*valid, IMAGENET] if key == "init_from" else valid)
+            valid = [RANDOM, *trained_experiments(self.config), *([IMAGENET] if key == "init_from" else [])]
+            if name not in valid and Path(name).exists():
+                yield key, f"there is no experiment `{name}`. If you mean the checkpoint at this path, write ./{name}."
+            else:
+                yield from unknown_name(key, "experiment", name, valid)
 
     def _starts(self) -> Iterator[tuple[str, str, str]]:
         """Yield the key, the initial weights and the modality of each stream."""

@@ -110,5 +110,6 @@ def test_torchvision_networks_use_the_published_evaluation_protocol(repository: 
         entry = torchvision.models.get_model_weights(source.torchvision).DEFAULT.meta
         (protocol,) = replicate.trained.protocols
         assert f"`clips_per_video={plan.configuration.protocols[protocol].num_clips}`" in entry["_docs"]
+        assert source.protocol == plan.configuration.protocols[protocol]
         printed = entry["_metrics"]["Kinetics-400"]["acc@1"]
         assert replicate.trained.description.endswith(f", published with {printed:.1f} %")

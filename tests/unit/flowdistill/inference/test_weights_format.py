@@ -43,7 +43,7 @@ def test_config_keys_change_only_with_the_format_version() -> None:
     keys = [
         " ".join(sorted(section)) for section in (*sections, config_of(objective=JointDetection())["head"]["options"])
     ]
-    assert FORMAT_VERSION == 5
+    assert FORMAT_VERSION == 6
     assert keys == [
         "classes frame_format has_classifier head modality model motion multi_label num_classes "
         "precision protocol sampling task two_dimensional",

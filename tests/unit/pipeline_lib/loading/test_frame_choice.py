@@ -232,3 +232,17 @@ def test_a_recipe_can_disable_flips(index: ClipIndex) -> None:
 def test_impossible_protocol_bounds_are_refused(changes, message):
     with pytest.raises(ValueError, match=message):
         EvalConfig(**changes)
+
+
+@given(num_frames=st.integers(1, 3000), limit=st.integers(8, 400), stride=st.integers(1, 4))
+def test_a_long_video_is_covered_by_the_fewest_clips_within_the_limit(num_frames, limit, stride):
+    sampling = SamplingConfig(num_frames=8, stride=stride)
+    stored = video(num_frames, 25.0)
+    (whole,) = video_requests(EvalConfig(num_clips="all_frames"), sampling, stored)
+    clips = video_requests(EvalConfig(num_clips="all_frames", max_clip_frames=limit), sampling, stored)
+
+    assert len(clips) == -(-whole.num_frames // limit)
+    assert len({clip.num_frames for clip in clips}) == 1 and clips[0].num_frames <= limit
+    frames = np.concatenate([clip.indices(num_frames) for clip in clips])
+    assert set(frames) == set(whole.indices(num_frames))
+    assert len(frames) < whole.num_frames + len(clips)

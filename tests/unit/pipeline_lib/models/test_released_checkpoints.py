@@ -18,8 +18,10 @@ from small_networks import built, weights_of
 from flowdistill import load_model
 from flowdistill.__main__ import main
 from pipeline_lib.artifacts.manifest_summary import read_summary
+from pipeline_lib.config.experiments import checkpoint_file
+from pipeline_lib.config.models import ModelConfig
 from pipeline_lib.models.io import load_weights
-from pipeline_lib.models.pretrained.importer import checkpoint_file, convert, import_checkpoint, read_checkpoint
+from pipeline_lib.models.pretrained.importer import convert, convert_file, import_checkpoint, read_checkpoint
 from pipeline_lib.models.pretrained.sources import SOURCES
 from pipeline_lib.training.train import train
 from pipeline_lib.utils.errors import UserError
@@ -74,6 +76,47 @@ def test_a_truncated_file_is_named(checkpoint: Path, name: str) -> None:
     (checkpoint / name).write_bytes((checkpoint / name).read_bytes()[:-1])
     with pytest.raises(UserError, match=name):
         read_checkpoint(checkpoint_file(checkpoint))
+
+
+@pytest.mark.parametrize("name", ["model.ckpt.index", "model.ckpt.data-00000-of-00001"])
+def test_no_changed_byte_gives_other_tensors(checkpoint: Path, name: str) -> None:
+    content = (checkpoint / name).read_bytes()
+    for position in range(len(content)):
+        changed = bytearray(content)
+        changed[position] ^= 1 << position % 8
+        (checkpoint / name).write_bytes(changed)
+        try:
+            tensors = read_checkpoint(checkpoint_file(checkpoint))
+        except UserError as error:
+            assert name in str(error)
+        else:
+            # Only bytes that are never read may change, such as the padding of the footer.
+            assert name.endswith(".index") and tensors.keys() == VARIABLES.keys()
+            assert all(np.array_equal(tensors[key].numpy(), array) for key, array in VARIABLES.items())
+
+
+@pytest.mark.parametrize("name", ["", "model.ckpt", "model.ckpt.index", "model.ckpt.data-00000-of-00001"])
+def test_init_from_takes_every_path_that_the_importer_takes(name: str, planned: Any, tmp_path: Path) -> None:
+    expected = random_weights("s3dg_slim", 4, **NARROW)
+    folder = save_tensorflow(tmp_path / "ckpt", tensorflow_variables(expected))
+    state, _ = convert_file(folder / name, ModelConfig(name="s3dg_slim", options=NARROW))
+    assert_imported(state, expected)
+
+    def first_weights(path: Path) -> str:
+        plan = planned({"experiments": {"baseline_demo": {"init_from": str(path)}}})
+        return plan.replicate("baseline_demo").first_weights
+
+    other = save_tensorflow(tmp_path / "other", tensorflow_variables(random_weights("s3dg_slim", 4, **NARROW)))
+    assert first_weights(folder / name) == first_weights(folder) != first_weights(other / name)
+
+
+def test_every_published_video_model_records_its_input_and_protocol() -> None:
+    for source in SOURCES.values():
+        config = source.config()
+        assert source.two_dimensional or (config.sampling and config.protocol), source.about
+        if source.flow_weights:
+            flow = SOURCES[source.flow_weights]
+            assert (flow.modality, flow.model, flow.clip) == ("flow", source.model, source.clip)
 
 
 @pytest.mark.slow
