@@ -72,8 +72,8 @@ class DistillConfig(Section):
     model: ModelConfig | None = None
     """The network of both streams. If it takes only RGB, the teacher keeps the preset's."""
     init_from: str | None = None
-    """The initial weights of both streams: published weights, a checkpoint file, ``imagenet`` or ``random``. If null,
-    the preset decides."""
+    """The initial weights of both streams: published weights, a checkpoint, ``imagenet`` or ``random``. If null,
+    the preset decides. The teacher starts from the publisher's flow weights instead, if there are any."""
     distill_weight: list[NonNegativeFloat] = Field(default=[1.0], min_length=1)
     """λ, the weight of the distillation loss. Each value trains a student. D3D uses 1 (section 5.3)."""
     seeds: list[NonNegativeInt] = Field(default=[0], min_length=1)
@@ -87,13 +87,13 @@ class DistillConfig(Section):
     unlabeled: bool = False
     """Let the students also learn from the videos without labels. This needs a length in ``overrides.steps``."""
     frame_format: str | None = None
-    """A key of ``frame_formats``. If null, the preset's."""
+    """A key of ``frame_formats``. If null, the preset's, at the frame rate of the initial weights."""
     motion: str | None = None
-    """The teacher's optical flow, a key of ``motions``. If null, the preset's."""
+    """The teacher's optical flow, a key of ``motions``. If null, that of its initial weights, or else the preset's."""
     subset: Literal["validation", "test"] = "validation"
     """The subset on which the models are compared. `flowdistill distill` sets ``test`` if your split has one."""
     protocols: list[str] | None = None
-    """The evaluation protocols, keys of ``protocols``. If null, the preset's."""
+    """The evaluation protocols, keys of ``protocols``. If null, that of the initial weights, or else the preset's."""
     objective: dict[str, Any] = {}
     """Options of the loss on the labels, for every model: ``label_smoothing``, ``class_weights``, ``multi_label``."""
     overrides: dict[str, Any] = {}

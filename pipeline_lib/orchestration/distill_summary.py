@@ -10,6 +10,7 @@ from pipeline_lib.datasets.annotation_files import read_listing
 from pipeline_lib.datasets.matching import apply_filter
 from pipeline_lib.manifest.summarize import SPLIT, read_findings
 from pipeline_lib.orchestration.estimate import remaining_cost
+from pipeline_lib.orchestration.plan import Plan
 from pipeline_lib.orchestration.reruns import Reruns
 from pipeline_lib.planning.replicate import Replicate
 from pipeline_lib.utils.errors import UserError, counted, first_few
@@ -35,7 +36,7 @@ def _pending_experiments(reruns: Reruns) -> set[str]:
 
 
 def describe_inputs(reruns: Reruns) -> str:
-    """Describe the datasets of the requested results and the presets of their distillations, a line each."""
+    """Describe the datasets of the requested results and the presets of their distillations."""
     config = reruns.plan.configuration
     names = reruns.closure(reruns.requested)
     lines = []
@@ -44,6 +45,7 @@ def describe_inputs(reruns: Reruns) -> str:
     for dataset in config.distillations:
         if any(name.startswith(f"experiments/{PREFIX}{dataset}_") for name in names):
             lines.append(_describe_preset(config, dataset))
+            lines += _describe_pretrained_input(reruns.plan, dataset)
     if reruns.flags.profile is not None:
         lines.append(f"Jobs:   as configured in {reruns.flags.profile}")
     return "\n".join(lines)
@@ -75,6 +77,25 @@ def _describe_preset(config: Config, dataset: str) -> str:
     return f"Preset: {name} ({config.distill_presets[name].description}). Change it with {option}."
 
 
+def _describe_pretrained_input(plan: Plan, dataset: str) -> list[str]:
+    """Describe the settings that can follow the record of pretrained weights, if a distillation starts from any."""
+    baseline = plan.replicates(f"{PREFIX}{dataset}_baseline")[0]
+    teacher = plan.replicates(f"{PREFIX}{dataset}_teacher")[0]
+    if not baseline.imported_starts:
+        return []
+
+    sampling = baseline.recipe.sampling
+    clips = f"{sampling.num_frames} frames of {sampling.crop} × {sampling.crop} pixels"
+    fps = sampling.fps or plan.configuration.frame_formats[baseline.trained.frame_format].fps
+    if fps is not None and sampling.spacing == "stride":
+        clips += f" at {fps / sampling.stride:g} fps"
+    teacher_weights = teacher.start_in_words.removeprefix(IMPORTED)
+    return [
+        f"Input:  {clips}, evaluated with the protocol {baseline.trained.protocols[0]}.",
+        f"        The teacher starts from {teacher_weights} weights, and takes the flow {teacher.motion}.",
+    ]
+
+
 def describe_distillation(reruns: Reruns, dataset: str) -> str:
     """Describe the preset, the models, the split and the time that the remaining jobs of ``distill_NAME`` take."""
     plan = reruns.plan
@@ -103,6 +124,7 @@ def describe_distillation(reruns: Reruns, dataset: str) -> str:
         f"Model:  {baseline.trained.model.name} from {init_from} weights, "
         f"{recipe.steps:,} steps of {recipe.global_batch_size} clips.",
         *_model_notes(baseline, plan.replicates(f"{PREFIX}{dataset}_teacher")[0]),
+        *_describe_pretrained_input(plan, dataset),
         " ".join([f"Split:  {videos} videos of {len(summary.classes)} classes{scope}.", *origin]),
         f"        {comparison}",
         describe_cost(reruns),

@@ -13,7 +13,8 @@ from typing import Any
 
 from pipeline_lib.artifacts.checksums import read_checked_json, write_checked_json
 from pipeline_lib.artifacts.layout import Layout
-from pipeline_lib.config.base import flatten
+from pipeline_lib.config.base import Section, flatten
+from pipeline_lib.config.data import FrameFormat
 from pipeline_lib.config.distillations import (
     AUTO,
     DEFAULT_MODEL,
@@ -26,16 +27,27 @@ from pipeline_lib.config.distillations import (
     experiment_name,
 )
 from pipeline_lib.config.errors import Checked, parsed
-from pipeline_lib.config.experiments import IMAGENET, RANDOM, inherit
+from pipeline_lib.config.experiments import (
+    IMAGENET,
+    IMPORTED,
+    RANDOM,
+    VIEW_KEYS,
+    EvalConfig,
+    inherit,
+    is_checkpoint_file,
+    sweep_suffix,
+)
+from pipeline_lib.config.inference import InferenceConfig
 from pipeline_lib.config.merge import Sources
 from pipeline_lib.config.model_registry import NETWORKS
 from pipeline_lib.config.models import ModelConfig
 from pipeline_lib.config.objectives import LabelLoss
 from pipeline_lib.config.registry import FORMATS
 from pipeline_lib.config.root import Config
-from pipeline_lib.config.training import Recipe, merged
+from pipeline_lib.config.training import Recipe, SamplingConfig, merged
 from pipeline_lib.models.pretrained.sources import SOURCES
 from pipeline_lib.orchestration.checks.input_size import InputSize
+from pipeline_lib.orchestration.checks.pretrained import read_weights_config
 from pipeline_lib.utils.errors import UserError, nearest
 from pipeline_lib.utils.gpu import usable_gpus
 
@@ -99,15 +111,21 @@ def _comparison(dataset: str, settings: DistillConfig) -> dict[str, Any]:
 
 def remember_presets(config: Config, sources: Sources) -> None:
     """Store the presets that ``auto`` has chosen, so that it means the same later and on other machines."""
-    path = Layout(Path(config.output)).presets()
-    stored = _stored_presets(config.output)
+    layout = Layout(Path(config.output))
+    stored = _stored_presets(layout)
     presets = stored | sources.chosen_presets
     if presets != stored:
-        write_checked_json(path, {"presets": presets})
+        write_checked_json(layout.presets(), {"presets": presets})
 
 
-def _stored_presets(output: Any) -> dict[str, str]:
-    path = Layout(Path(str(output)).expanduser()).presets()
+def _layout(values: Mapping[str, Any]) -> Layout:
+    """Locate the output root of an unvalidated configuration."""
+    output = values.get("output", Config.model_fields["output"].default)
+    return Layout(Path(str(output)).expanduser())
+
+
+def _stored_presets(layout: Layout) -> dict[str, str]:
+    path = layout.presets()
     return dict(read_checked_json(path)["presets"]) if path.is_file() else {}
 
 
@@ -196,15 +214,36 @@ class _Template:
             raise self._error(key, f"there is no `{name}` in {section}. {nearest(name, entries)}")
         return entries[name]
 
+    def _entry_name(self, section: str, entry: Section) -> str:
+        """Return the name of an entry in a section of the configuration, adding it if there is none like it."""
+        entries = self.sources.values[section]
+        for name, values in entries.items():
+            if self._parsed(type(entry), values, section, name) == entry:
+                return str(name)
+        name = self._name("pretrained")
+        self._add_defaults(section, name, entry.model_dump(mode="json"))
+        return name
+
+    def _read_record(self, init_from: str | None) -> InferenceConfig | None:
+        """Return the inference config of published weights or of a weights file, or None if there is none."""
+        if init_from is None:
+            return None
+        name = init_from.removeprefix(IMPORTED)
+        if name in SOURCES:
+            return SOURCES[name].config()
+        if init_from.startswith(IMPORTED):
+            return read_weights_config(_layout(self.sources.values).imported(name))
+        return read_weights_config(Path(init_from).expanduser())
+
     @cached_property
     def settings(self) -> DistillConfig:
         values = self.sources.values["distillations"].get(self.dataset) or {}
         settings = self._parsed(DistillConfig, values, "distillations", self.dataset)
         settings = settings.model_copy(update=self.changes)
-        source = SOURCES.get(settings.init_from or "")
-        if settings.model is None and source is not None and not source.two_dimensional:
-            # Published video weights fit only their own network.
-            return settings.model_copy(update={"model": ModelConfig(name=source.model, options=source.options or {})})
+        record = self._read_record(settings.init_from)
+        if settings.model is None and record is not None and not record.two_dimensional:
+            # Video weights fit only their own network.
+            return settings.model_copy(update={"model": record.model})
 
         model = settings.model
         if model is not None:
@@ -224,7 +263,7 @@ class _Template:
         if settings.model is not None:
             return SMALL if settings.model.parsed_options.takes_pairs else GPU
 
-        stored = _stored_presets(values.get("output", Config.model_fields["output"].default))
+        stored = _stored_presets(_layout(values))
         if self.dataset in stored:
             return stored[self.dataset]
         device = flatten({"hardware": values.get("hardware")}).get("hardware.device", AUTO)
@@ -240,14 +279,63 @@ class _Template:
     def model(self) -> ModelConfig:
         return self.settings.model or self.preset.model
 
+    @cached_property
+    def record(self) -> InferenceConfig | None:
+        """The record of the baseline's initial weights, whose input and protocol replace those of the preset.
+
+        It is None if the weights have no record, and for the published weights of the preset's own network, for which
+        the preset was made.
+        """
+        if self.model.parsed_options.takes_pairs:
+            return None
+        init_from = self._initial_weights(self.model)
+        record = self._read_record(init_from)
+        is_published = init_from.removeprefix(IMPORTED) in SOURCES
+
+        if record is None and is_checkpoint_file(init_from):
+            # As in the importer, a third-party file is taken to follow the published weights of its network.
+            record = next((source.config() for source in SOURCES.values() if source.model == self.model.name), None)
+            is_published = True
+        if record is None or record.two_dimensional or record.sampling is None:
+            return None
+        return None if is_published and self.model.name == self.preset.model.name else record
+
     @property
+    def teacher_model(self) -> ModelConfig:
+        return self.model if self.model.parsed_options.takes_flow else self.preset.model
+
+    @cached_property
+    def teacher_weights(self) -> str:
+        """The teacher's initial weights: the publisher's flow checkpoint if there is one, as in the papers."""
+        init_from = self._initial_weights(self.teacher_model)
+        source = SOURCES.get(init_from.removeprefix(IMPORTED))
+        return source.flow_weights if source is not None and source.flow_weights else init_from
+
+    @cached_property
     def motion(self) -> str:
-        return self.settings.motion or self.preset.motion
+        """The teacher's flow: the user's choice, the flow that its initial weights were trained on, or the preset's."""
+        if self.settings.motion is not None:
+            return self.settings.motion
+        record = self._read_record(self.teacher_weights)
+        if record is not None and record.modality == "flow" and record.motion is not None:
+            return self._entry_name("motions", record.motion)
+        return self.preset.motion
+
+    @cached_property
+    def validation_protocols(self) -> list[str]:
+        """The user's evaluation protocols, the views of the initial weights, or the preset's protocols."""
+        if self.settings.protocols:
+            return self.settings.protocols
+        if self.record is None or self.record.protocol is None:
+            return self.preset.protocols
+        # The size of a clip follows the training, and the subset is chosen separately.
+        views = self.record.protocol.model_dump(include=VIEW_KEYS - {"num_frames", "crop"})
+        return [self._entry_name("protocols", EvalConfig(**views))]
 
     @cached_property
     def protocols(self) -> list[str]:
         """The evaluation protocols. For the test subset, a variant of each is added to the configuration."""
-        names = self.settings.protocols or self.preset.protocols
+        names = self.validation_protocols
         if self.settings.subset == "validation":
             return names
         for name in names:
@@ -267,7 +355,7 @@ class _Template:
 
     @cached_property
     def overrides(self) -> dict[str, Any]:
-        """The user's overrides of the recipe, on top of the sampling that the model needs."""
+        """The user's overrides of the recipe, on top of the sampling that the model and its weights need."""
         sampling = self.preset_recipe.sampling
         motion = self._lookup("motions", self.motion, "motion")
         frame_offset = flatten({"motion": motion}).get("motion.frame_offset", 1)
@@ -279,6 +367,8 @@ class _Template:
         else:
             num_frames = sampling.num_frames * (2 if sampling.frame_offset else 1)
             changes = {"spacing": "stride", "frame_offset": None, "stride": frame_offset, "num_frames": num_frames}
+        if self.record is not None and self.record.sampling is not None:
+            changes |= _pretrained_clips(sampling, self.record.sampling, flatten(self.settings.overrides))
         changes |= InputSize.of_model(self.model).required_changes(sampling.model_copy(update=changes))
 
         overrides: dict[str, Any] = merged({"sampling": changes}, self.settings.overrides)
@@ -309,7 +399,23 @@ class _Template:
             self._lookup("frame_formats", self.settings.frame_format, "frame_format")
             return self.settings.frame_format
         stored_side = self._lookup("frame_formats", self.preset.frame_format, "preset")["short_side"]
-        return self.preset.frame_format if self.recipe.sampling.crop <= stored_side else self.preset.large_frame_format
+        name = self.preset.frame_format if self.recipe.sampling.crop <= stored_side else self.preset.large_frame_format
+        record = self.record
+        if record is None or record.sampling is None or record.frame_format is None:
+            return name
+
+        values = self._lookup("frame_formats", name, "preset")
+        default = self._parsed(FrameFormat, values, "frame_formats", name)
+        expected = {
+            "fps": record.sampling.fps or record.frame_format.fps or default.fps,
+            "normalize_contrast": record.frame_format.normalize_contrast,
+        }
+        changes = {key: value for key, value in expected.items() if value != getattr(default, key)}
+        if changes:
+            # A name of its own keeps these frames apart from those of other initial weights.
+            name += "".join(sweep_suffix(key, value) for key, value in changes.items())
+            self._add_defaults("frame_formats", name, values | changes)
+        return name
 
     def _initial_weights(self, model: ModelConfig) -> str:
         if self.settings.init_from is not None and (model == self.model or self.settings.init_from == RANDOM):
@@ -348,8 +454,8 @@ class _Template:
         }
 
     def _teacher(self) -> dict[str, Any]:
-        model = self.model if self.model.parsed_options.takes_flow else self.preset.model
-        teacher = self._training("train_teacher", self.preset.teacher, model)
+        teacher = self._training("train_teacher", self.preset.teacher, self.teacher_model)
+        teacher["init_from"] = self.teacher_weights
         return teacher | {"description": "Flow teacher", "modality": "flow", "motion": self.motion}
 
     def _ensemble(self, role: str, description: str) -> dict[str, Any]:
@@ -383,7 +489,7 @@ class _Template:
             changes: dict[str, Any] = dict.fromkeys(("model", "init_from", "frame_format", "motion"))
             changes["preset"] = SMALL
             changes["overrides"] = merged(self.data_overrides, settings.motion_overrides)
-            changes["protocols"] = settings.protocols or self.preset.protocols
+            changes["protocols"] = self.validation_protocols
             small = replace(self, changes=changes)
             experiments = {"motion_teacher": small._teacher()} | small._motion_experiments("motion_teacher")
             for experiment in experiments.values():
@@ -394,7 +500,7 @@ class _Template:
         dataset = _whole_dataset(self.dataset, self.sources.values["datasets"])
         weights = {}
         if settings.subset == "test" and dataset.get("validation_fraction") != 0:
-            weights["weights_from"] = (settings.protocols or self.preset.protocols)[0]
+            weights["weights_from"] = self.validation_protocols[0]
 
         experiments[DEFAULT_MODEL] = self._ensemble(DEFAULT_MODEL, "Baseline + both motion models") | weights
         if settings.controls:
@@ -459,6 +565,27 @@ class _Template:
         origin = sources.origins.get(key) or sources.origin(("distill_presets",))
         sources.origins.setdefault((section, name), origin)
         sources.values[section][name] = inherit(defaults, given) if isinstance(given, dict) else given
+
+
+def _pretrained_clips(preset: SamplingConfig, record: SamplingConfig, overrides: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the changes that give a preset's clips the length and size that pretrained weights expect.
+
+    The preset keeps its augmentations, such as the range of its scale jitter.
+
+    Args:
+        preset: The sampling of the preset's recipe.
+        record: The sampling of the weights.
+        overrides: The user's overrides by dotted key. With another crop, the frames are scaled in proportion.
+    """
+    changes: dict[str, Any] = record.model_dump(include={"num_frames", "stride", "spacing", "crop"})
+    crop = overrides.get("sampling.crop")
+    zoom = crop / record.crop if isinstance(crop, int) else 1.0
+    short_side = zoom * min(record.resize or record.short_side or (record.crop,))
+
+    for key, sides in (("resize", preset.resize), ("short_side", preset.short_side)):
+        if sides is not None:
+            changes[key] = [round(short_side * side / min(sides)) for side in sides]
+    return changes
 
 
 def _scaled_length(recipe: Recipe, factor: float) -> dict[str, Any]:

@@ -14,6 +14,7 @@ from typing import Any
 import torch
 
 from pipeline_lib.artifacts.plugin_reads import recording_reads, undeclared_reads
+from pipeline_lib.config.data import Motion
 from pipeline_lib.config.experiments import EvalConfig
 from pipeline_lib.config.job_specs import MotionSpec, ProposalsSpec, TrainingSpec
 from pipeline_lib.config.models import ModelConfig
@@ -24,6 +25,7 @@ from pipeline_lib.models.build import build_network
 from pipeline_lib.models.pretrained.hub import fetch
 from pipeline_lib.objectives.base import Outputs, TrainingObjective
 from pipeline_lib.orchestration.checks.input_size import InputSize
+from pipeline_lib.orchestration.checks.pretrained import flow_mismatch
 from pipeline_lib.orchestration.runtime.snapshot import local_plugins
 from pipeline_lib.plugins import load_plugins
 from pipeline_lib.training.train import build_objective
@@ -132,17 +134,27 @@ def _try_loss(objective: TrainingObjective, student: VideoNetwork, teacher: Vide
         ) from error
 
 
+def _check_checkpoint(request: Mapping[str, Any]) -> list[str]:
+    """Convert a user's checkpoint, and warn about each experiment that would feed it another kind of flow."""
+    from pipeline_lib.models.pretrained.importer import convert_file
+
+    _, config = convert_file(Path(request["file"]), ModelConfig.model_validate_json(request["spec"]))
+    warnings = []
+    if config.modality == "flow":
+        for experiment, motion in request["motions"].items():
+            warnings += flow_mismatch(experiment, Motion.model_validate_json(motion), config.motion)
+    return warnings
+
+
 def _check(request: Mapping[str, Any]) -> list[str]:
     """Check one request, and return its warnings."""
     section = request["key"].partition(".")[0]
     if "file" in request:
-        from pipeline_lib.models.pretrained.importer import convert_file
-
-        convert_file(Path(request["file"]), ModelConfig.model_validate_json(request["spec"]))
-    elif section == "experiments":
+        return _check_checkpoint(request)
+    if section == "experiments":
         protocols = {name: EvalConfig.model_validate_json(text) for name, text in request["protocols"].items()}
         return check_training(TrainingSpec.model_validate_json(request["spec"]), protocols, request["num_classes"])
-    elif section == "hardware":
+    if section == "hardware":
         from pipeline_lib.motion.tvl1.method import start_triton
 
         start_triton()

@@ -32,7 +32,12 @@ from pipeline_lib.manifest.summarize import one_line, read_findings, with_detail
 from pipeline_lib.models.pretrained.sources import SOURCES
 from pipeline_lib.orchestration.checks.config_references import check_experiments
 from pipeline_lib.orchestration.checks.deleted_videos import deleted_video_problems
-from pipeline_lib.orchestration.checks.pretrained import check_starts, fetch_named_weights, unfetchable_weights
+from pipeline_lib.orchestration.checks.pretrained import (
+    check_starts,
+    fetch_named_weights,
+    flow_warnings,
+    unfetchable_weights,
+)
 from pipeline_lib.orchestration.estimate import dataset_size, remaining_cost
 from pipeline_lib.orchestration.reruns import Reruns
 from pipeline_lib.orchestration.runtime.invocations import active_invocations, check_conflicts, workflow_record
@@ -100,6 +105,8 @@ class Preflight:
             experiments = dict.fromkeys(replicate.experiment for replicate in trainings)
             check_experiments(self.config, self.reruns.plan.sources, experiments, compatibility=True)
             check_starts(trainings)
+            for warning in flow_warnings(trainings):
+                self._warn(warning)
             self._check_machine(names, jobs)
         self.has_run = True
         self._check_precomputed_flow(names)
@@ -493,7 +500,11 @@ class Preflight:
             for start in replicate.imported_starts:
                 if start.file is not None and not self.layout.start(start.name).is_file():
                     model = replicate.named_model.model_dump_json()
-                    checkpoints.setdefault(start.name, {"key": start.key, "file": str(start.file), "spec": model})
+                    request: dict[str, Any] = {"key": start.key, "file": str(start.file), "spec": model, "motions": {}}
+                    motions = checkpoints.setdefault(start.name, request)["motions"]
+                    motion = replicate.training.motion_kind
+                    if start.modality == "flow" and motion is not None:
+                        motions[replicate.experiment] = motion.model_dump_json()
         yield from checkpoints.values()
 
         for folder in dict.fromkeys(name.rpartition("/")[0] for name in names):

@@ -4,18 +4,24 @@ Frame extraction can take days before a training job loads its initial weights, 
 The checks need only the file's header or, if the file has not been downloaded, the table of public sources.
 """
 
-from collections.abc import Iterable
+import json
+from collections.abc import Iterable, Iterator
+from pathlib import Path
 
 from pipeline_lib.artifacts.provenance import read_metadata
+from pipeline_lib.config.data import Motion
 from pipeline_lib.config.errors import combine_errors
 from pipeline_lib.config.experiments import IMAGENET, IMPORTED, Experiment
 from pipeline_lib.config.inference import InferenceConfig
 from pipeline_lib.config.model_options import PretrainedOptions
-from pipeline_lib.config.models import ModelConfig, incompatibilities, inflation_incompatibilities
+from pipeline_lib.config.models import incompatibilities, inflation_incompatibilities
+from pipeline_lib.config.motions import METHODS
 from pipeline_lib.config.proposals import HubDetector, TorchvisionDetector
+from pipeline_lib.config.registry import streams
 from pipeline_lib.config.root import Config
 from pipeline_lib.models.pretrained.hub import unfetchable
 from pipeline_lib.models.pretrained.sources import SOURCES
+from pipeline_lib.orchestration.checks.experiment_config import trained_experiments
 from pipeline_lib.planning.replicate import ImportedStart, Replicate
 from pipeline_lib.utils.errors import UserError, first_few
 
@@ -33,6 +39,54 @@ def check_starts(replicates: Iterable[Replicate]) -> None:
                 )
     if problems:
         raise combine_errors(problems)
+
+
+def read_weights_config(path: Path) -> InferenceConfig | None:
+    """Return the inference config in a weights file of this library, or None for any other path."""
+    metadata = read_metadata(path) if path.suffix == ".safetensors" and path.is_file() else {}
+    return (
+        InferenceConfig.from_metadata(metadata, path) if "format_version" in metadata and "config" in metadata else None
+    )
+
+
+def flow_warnings(replicates: Iterable[Replicate]) -> Iterator[str]:
+    """Yield a warning for each flow stream whose initial weights were trained on another kind of flow."""
+    for replicate in _one_per_experiment(replicates):
+        if "flow" not in streams(replicate.trained.modality):
+            continue
+        motion = replicate.training.motion_kind
+
+        experiment = replicate.flow_init_from if replicate.trained.modality == "rgb+flow" else replicate.init_from
+        if experiment is not None and experiment.trained.modality == "flow":
+            yield from flow_mismatch(replicate.experiment, motion, experiment.training.motion_kind)
+
+        for start in replicate.imported_starts:
+            source = SOURCES.get(start.name.removeprefix(IMPORTED))
+            config = read_weights_config(replicate.layout.start(start.name)) or (source.config() if source else None)
+            if start.modality == "flow" and config is not None and config.modality == "flow":
+                yield from flow_mismatch(replicate.experiment, motion, config.motion)
+
+
+def flow_mismatch(experiment: str, motion: Motion | None, pretrained: Motion | None) -> list[str]:
+    """Return a warning if an experiment's flow is not the kind that its initial weights were trained on."""
+    if motion is None or pretrained is None:
+        return []
+    keys = ["frame_offset", "bound", "subtract_median", "compress"]
+    # The method behind precomputed flow is unknown.
+    if not any(METHODS[kind.method].reads_files for kind in (motion, pretrained)):
+        keys.insert(0, "method")
+    keys = [key for key in keys if getattr(motion, key) != getattr(pretrained, key)]
+    if not keys:
+        return []
+
+    def describe(kind: Motion) -> str:
+        return ", ".join(f"`{key}: {json.dumps(getattr(kind, key))}`" for key in keys)
+
+    return [
+        f"experiments.{experiment}: its initial weights were trained on flow with {describe(pretrained)}, but it gets "
+        f"flow with {describe(motion)}, on which they are less accurate. Set `motion` to an entry of `motions` that "
+        "matches them. For published weights, that is `tvl1`."
+    ]
 
 
 def unfetchable_weights(replicates: Iterable[Replicate]) -> list[str]:
@@ -59,19 +113,15 @@ def _one_per_experiment(replicates: Iterable[Replicate]) -> Iterable[Replicate]:
 
 
 def _incompatibilities(replicate: Replicate, start: ImportedStart) -> list[str]:
-    path = replicate.layout.start(start.name)
     source = SOURCES.get(start.name.removeprefix(IMPORTED))
+    path = replicate.layout.start(start.name)
     if path.is_file():
-        metadata = read_metadata(path)
-        # If the file has no config, the training job checks the tensors when it loads them.
-        if "config" not in metadata:
-            return []
-        config = InferenceConfig.from_metadata(metadata, path)
-    elif source is not None and (source.url or source.hub):
-        model = ModelConfig(name=source.model, options=source.options or {})
-        config = InferenceConfig(model=model, modality=source.modality or "rgb", two_dimensional=source.two_dimensional)
+        config = read_weights_config(path)
     else:
-        # This file has yet to be imported, and its options are not known before that.
+        # The options of a file that the user has yet to import are not known before that.
+        config = source.config() if source is not None and (source.url or source.hub) else None
+    if config is None:
+        # The training job checks the tensors when it loads them.
         return []
     if config.two_dimensional:
         return inflation_incompatibilities(replicate.model, config.model)
@@ -95,6 +145,13 @@ def _unfetchable(name: str, replicate: Replicate) -> str | None:
     if name in replicate.objective.first_weights.values():
         settings = ", ".join(f"{key}: {value}" for key, value in replicate.objective.random_start.items())
         return f"{problem}; copy your own weights to {path}; or set `{settings}` in the objective."
+    rgb_weights = _rgb_counterpart(replicate)
+    if rgb_weights is not None:
+        key = f"experiments.{replicate.experiment}.init_from"
+        return (
+            f"{problem}; use your own checkpoint with --set {key}=FILE; or accept a weaker teacher that starts from "
+            f"the RGB weights, with --set {key}={rgb_weights}"
+        )
     if replicate.trained.init_from == IMAGENET:
         own_file = "--config init_from=FILE"
         random = "--config init_from=random"
@@ -103,6 +160,18 @@ def _unfetchable(name: str, replicate: Replicate) -> str | None:
         random = "`init_from: random`"
     other = f"start from random weights with {random}" if replicate.recipe.steps != 0 else "leave out the experiment"
     return f"{problem}; use your own checkpoint with {own_file}; or {other}."
+
+
+def _rgb_counterpart(teacher: Replicate) -> str | None:
+    """Return the published RGB weights of a student, if its teacher starts from their publisher's flow weights."""
+    for student in trained_experiments(teacher.configuration).values():
+        name = student.init_from.removeprefix(IMPORTED)
+        source = SOURCES.get(name)
+        if student.teacher != teacher.experiment or source is None or source.modality != "rgb":
+            continue
+        if teacher.first_weights == f"{IMPORTED}{source.flow_weights}" and teacher.recipe.steps != 0:
+            return name
+    return None
 
 
 def _named_weights(config: Config, artifacts: Iterable[str]) -> dict[tuple[str, ...], str]:

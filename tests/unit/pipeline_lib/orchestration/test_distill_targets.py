@@ -5,7 +5,13 @@ from typing import Any
 import pytest
 from fake_gpus import pretend_gpus
 
+from pipeline_lib.config.data import Motion
+from pipeline_lib.config.experiments import EvalConfig
+from pipeline_lib.config.inference import InferenceConfig
 from pipeline_lib.config.training import merged
+from pipeline_lib.models.io import save_weights
+from pipeline_lib.models.pretrained.sources import SOURCES
+from pipeline_lib.orchestration.checks.pretrained import flow_warnings, unfetchable_weights
 from pipeline_lib.orchestration.distill_targets import remember_presets
 from pipeline_lib.orchestration.plan import Plan, load_plan
 from pipeline_lib.planning.replicate import with_sources
@@ -145,6 +151,112 @@ def test_the_gpu_preset_starts_both_streams_from_kinetics(plan_with):
         plan.replicate(plan.distilled_models(TARGET)[name]).first_weights for name in ("teacher", "baseline", "d3d")
     }
     assert starts == {"imported/torchvision/r2plus1d_18"}
+
+
+def input_of(plan: Plan, role: str) -> tuple[float, int, int, int]:
+    """Return the frame rate, the length, the crop and the evaluated short side of a model's clips."""
+    replicate = plan.replicate(f"{TARGET}_{role}")
+    sampling = replicate.recipe.sampling
+    frame_format = plan.configuration.frame_formats[replicate.trained.frame_format]
+    assert frame_format.short_side >= sampling.crop
+    return frame_format.fps / sampling.stride, sampling.num_frames, sampling.crop, sampling.short_side[0]
+
+
+def flow_warnings_of(plan: Plan) -> list[str]:
+    return list(flow_warnings(plan.replicates(*plan.experiments_of(TARGET))))
+
+
+@pytest.mark.parametrize("preset", ["small", "gpu"])
+@pytest.mark.parametrize(
+    ("weights", "expected", "num_clips"),
+    [
+        ("deepmind/i3d_rgb_scratch", (25, 64, 224, 256), "all_frames"),
+        ("imported/d3d/d3d_kinetics_400", (25, 64, 224, 256), "all_frames"),
+        ("torchvision/mvit_v2_s", (7.5, 16, 224, 256), 5),
+        ("torchvision/mc3_18", (15, 16, 112, 128), 5),
+        ("pyslowfast/slow_r50", (3.75, 8, 224, 256), 10),
+    ],
+)
+def test_fine_tuning_follows_the_record_of_published_weights(plan_with, preset, weights, expected, num_clips):
+    plan = plan_with({"preset": preset, "init_from": weights, "subset": "test"})
+    for role in ("baseline", "teacher", "d3d_distill_weight_1"):
+        assert input_of(plan, role) == expected
+        protocol = plan.replicate(f"{TARGET}_{role}").training.protocol
+        assert (protocol.num_clips, protocol.subset) == (num_clips, "test")
+    assert input_of(plan, "two_phase") == input_of(plan_with({"preset": "small"}), "two_phase")
+    assert not flow_warnings_of(plan)
+
+
+def test_every_published_video_model_can_be_fine_tuned_without_settings(plan_with):
+    sources = {(source.model, source.modality): name for name, source in SOURCES.items() if not source.two_dimensional}
+    for name in sources.values():
+        assert not flow_warnings_of(plan_with({"preset": "gpu", "init_from": name}))
+
+
+def test_the_users_settings_take_precedence_over_the_record(plan_with):
+    settings = {"preset": "gpu", "init_from": "deepmind/i3d_rgb_scratch", "protocols": ["two_clips"]}
+    settings |= {"frame_format": "short128_30fps", "overrides": {"sampling": {"num_frames": 8, "crop": 112}}}
+    plan = plan_with(settings)
+    assert input_of(plan, "baseline") == (30, 8, 112, 128)
+    assert plan.replicate(f"{TARGET}_baseline").training.protocol.num_clips == 2
+
+
+@pytest.mark.parametrize(
+    ("weights", "flow_weights"),
+    [
+        ("deepmind/i3d_rgb_imagenet", "deepmind/i3d_flow_imagenet"),
+        ("deepmind/i3d_flow_scratch", "deepmind/i3d_flow_scratch"),
+        ("d3d/d3d_kinetics_600", "d3d/s3dg_kinetics_600_flow"),
+    ],
+)
+def test_the_teacher_starts_from_the_publishers_flow_weights_and_gets_their_flow(plan_with, weights, flow_weights):
+    plan = plan_with({"preset": "gpu", "init_from": weights})
+    teacher = plan.replicate(f"{TARGET}_teacher").training
+    assert teacher.init_from == f"imported/{flow_weights}"
+    assert teacher.motion_kind == Motion(method="tvl1", bound=20.0)
+    assert plan.replicate(f"{TARGET}_baseline").first_weights == f"imported/{weights}"
+
+    for motion, key in (("tvl1_compressed", "compress"), ("farneback", "method"), ("tvl1_small", "bound")):
+        (warning,) = flow_warnings_of(plan_with({"preset": "gpu", "init_from": weights, "motion": motion}))
+        assert f"{TARGET}_teacher" in warning and key in warning
+
+
+def test_the_remedy_for_missing_flow_weights_starts_the_teacher_from_the_rgb_weights(plan_with):
+    settings = {"preset": "gpu", "init_from": "d3d/d3d_kinetics_400"}
+    (problem,) = unfetchable_weights(plan_with(settings).replicates(f"{TARGET}_teacher"))
+    plan = plan_with(settings, problem.rpartition("--set ")[2])
+    assert plan.replicate(f"{TARGET}_teacher").first_weights == "imported/d3d/d3d_kinetics_400"
+
+
+@pytest.mark.parametrize("is_imported", [False, True])
+def test_fine_tuning_follows_the_record_in_a_weights_file(plan_with, tmp_path, is_imported):
+    config = InferenceConfig(
+        model={"name": "r3d_18", "options": {"width": 4}},
+        modality="flow",
+        sampling={"num_frames": 6, "stride": 2, "crop": 64, "short_side": (72, 96)},
+        protocol={"num_clips": 7, "subset": "test"},
+        frame_format={"short_side": 72, "fps": 12.0, "normalize_contrast": True},
+        motion={"method": "farneback", "bound": 5.0},
+    )
+    path = tmp_path / "imported/mine.safetensors"
+    save_weights(path, {}, {"config": config.model_dump(mode="json")})
+    plan = plan_with({"preset": "gpu", "init_from": "imported/mine" if is_imported else str(path)})
+
+    teacher = plan.replicate(f"{TARGET}_teacher")
+    assert input_of(plan, "teacher") == (6, 6, 64, 72)
+    assert plan.configuration.frame_formats[teacher.trained.frame_format].normalize_contrast
+    assert (teacher.trained.model, teacher.training.motion_kind) == (config.model, config.motion)
+    assert teacher.training.protocol == EvalConfig(num_clips=7)
+
+
+def test_a_third_party_file_follows_the_published_weights_of_its_network(plan_with, tmp_path):
+    (tmp_path / "model.ckpt.index").touch()
+    plan = plan_with({"preset": "gpu", "model": {"name": "i3d"}, "init_from": str(tmp_path)})
+    assert input_of(plan, "baseline") == (25, 64, 224, 256)
+
+    default = plan_with({"preset": "gpu"})
+    from_file = plan_with({"preset": "gpu", "init_from": str(tmp_path)})
+    assert input_of(from_file, "baseline") == input_of(default, "baseline")
 
 
 def test_the_automatic_preset_follows_the_gpu_until_a_run_has_started(plan_with, tmp_path, monkeypatch):
