@@ -30,7 +30,7 @@ from flowdistill.encoders.base import limited_threads
 from flowdistill.encoders.store import FeatureStore
 from flowdistill.fitting.classifiers.cross_validation import cross_validate
 from flowdistill.fitting.clips import LabeledVideos, predict_held_out
-from flowdistill.fitting.run_state import RunState
+from flowdistill.fitting.run_folder import RunState
 from flowdistill.frames.views import sample_views
 from pipeline_lib.artifacts.atomic import write_json
 from pipeline_lib.artifacts.layout import MANIFEST

@@ -19,8 +19,8 @@ from typing import TYPE_CHECKING, Any
 from pipeline_lib import __version__ as __version__
 
 if TYPE_CHECKING:
-    from flowdistill.api.fit import fit
-    from flowdistill.api.run_features import RunFeatures
+    from flowdistill.fitting.fit import fit
+    from flowdistill.fitting.run_features import RunFeatures
     from flowdistill.clip_dataset import ClipDataset
     from flowdistill.encoders.base import FrozenEncoder
     from flowdistill.encoders.registry import register_encoder
@@ -82,13 +82,13 @@ _MODULES = {
     "MoDistLoss": "pipeline_lib.objectives.modist.contrastive_loss",
     "Prediction": "flowdistill.inference.prediction",
     "Predictor": "flowdistill.inference.predictor",
-    "RunFeatures": "flowdistill.api.run_features",
+    "RunFeatures": "flowdistill.fitting.run_features",
     "UserError": "pipeline_lib.utils.errors",
     "Video": "pipeline_lib.plugins",
     "View": "flowdistill.frames.views",
     "compute_flow": "flowdistill.flow.in_memory",
     "create_model": "flowdistill.inference.load",
-    "fit": "flowdistill.api.fit",
+    "fit": "flowdistill.fitting.fit",
     "list_models": "pipeline_lib.plugins",
     "load_model": "flowdistill.inference.load",
     "load_target_results": "flowdistill.workflow.target_results",

@@ -102,7 +102,7 @@ def fit(
     flowdistill fit run --folds 5       refit, and change one option
     flowdistill fit run ben.csv         refit, and add another coder's labels
     """
-    from flowdistill.api.fit import fit
+    from flowdistill.fitting.fit import fit
 
     fit(
         labels,

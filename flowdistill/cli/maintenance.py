@@ -162,7 +162,7 @@ def gc(
 
 def _collect_run_garbage(run: Path, yes: bool) -> None:
     from flowdistill.api.runs import open_run
-    from flowdistill.fitting.run_state import locked, unused_files
+    from flowdistill.fitting.run_folder import locked, unused_files
 
     spec = open_run(run)
     with locked(spec.run):

@@ -17,7 +17,7 @@ from flowdistill.encoders.backbones import pin_backbone
 from flowdistill.fitting.extension import Decisions, Extension
 from flowdistill.fitting.history import MODELS
 from flowdistill.fitting.known_videos import find_labels, known_videos
-from flowdistill.fitting.run_state import RunState, are_videos_missing, infer_dataset, make_spec
+from flowdistill.fitting.run_folder import RunState, are_videos_missing, infer_dataset, make_spec
 from flowdistill.labels.source import CONFLICT_CHECK
 from flowdistill.runs import trust
 from flowdistill.runs.dataset import FitDataset

@@ -14,7 +14,7 @@ from flowdistill.fitting.assemble import Fitted
 from flowdistill.fitting.extension import Extension
 from flowdistill.fitting.history import add_model, saved_models
 from flowdistill.fitting.report import evaluations
-from flowdistill.fitting.run_state import RunState
+from flowdistill.fitting.run_folder import RunState
 from flowdistill.inference.encoder_plugins import load_encoder_plugins
 from flowdistill.runs.layout import FUSION, FUSION_PREDICTIONS, FUSION_REPORT, FUSION_RESULTS
 from flowdistill.runs.options import FitOptions

@@ -10,7 +10,7 @@ from typing import Any, TypeAlias
 from urllib.parse import unquote
 
 from flowdistill.labels import boris
-from flowdistill.labels.timed_tables import EMPTY_FILE, listing_row, read_timed_table
+from flowdistill.fitting.labels.event_table import EMPTY_FILE, listing_row, read_timed_table
 from flowdistill.temporal.events import Row, Span
 from pipeline_lib.datasets.annotation_files import finite, read_text
 from pipeline_lib.datasets.class_map import ALL_CLASSES, ClassMap

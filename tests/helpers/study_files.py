@@ -10,7 +10,7 @@ import av
 import numpy as np
 
 from flowdistill.fitting.arguments import PendingSources
-from flowdistill.fitting.run_state import RunState
+from flowdistill.fitting.run_folder import RunState
 from flowdistill.labels import scan
 from flowdistill.runs.spec import FitSpec
 from flowdistill.study.extension import StudyExtension

@@ -15,7 +15,7 @@ from flowdistill.encoders.rows import RowWriter
 from flowdistill.encoders.store import feature_attributes
 from flowdistill.fitting.assemble import Fitted
 from flowdistill.fitting.recordings.timelines import fit_timelines
-from flowdistill.fitting.run_state import infer_dataset, make_spec
+from flowdistill.fitting.run_folder import infer_dataset, make_spec
 from flowdistill.frames.sliding_windows import Timing
 from flowdistill.runs.options import FitOptions
 from flowdistill.runs.spec import EncoderRecord, FeatureRequest, FeatureSpec, FitSpec, HeadOptions

@@ -14,7 +14,7 @@ from flowdistill import DataWarning, UserError, fit
 from flowdistill.api.runs import open_run
 from flowdistill.fitting.arguments import PendingSources
 from flowdistill.fitting.known_videos import find_labels
-from flowdistill.fitting.run_state import RunState, infer_dataset, is_up_to_date
+from flowdistill.fitting.run_folder import RunState, infer_dataset, is_up_to_date
 from flowdistill.fitting.status import read_fit_status
 from flowdistill.labels.listing import listed_recordings
 from flowdistill.runs.layout import RunLayout

@@ -35,7 +35,7 @@ from flowdistill.fitting.report import (
     table,
     write_held_out,
 )
-from flowdistill.fitting.run_state import infer_dataset, is_up_to_date
+from flowdistill.fitting.run_folder import infer_dataset, is_up_to_date
 from flowdistill.fitting.status import clear_fit_status, read_fit_status
 from flowdistill.runs.options import FitOptions
 from flowdistill.runs.spec import FeatureRequest

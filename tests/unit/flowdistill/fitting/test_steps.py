@@ -21,7 +21,7 @@ from flowdistill.fitting.classifiers.thresholds import Thresholds
 from flowdistill.fitting.recordings import postprocessing
 from flowdistill.fitting.recordings.postprocessing import choose_decoder
 from flowdistill.fitting.recordings.steps import GAP_STEPS, Steps, split_steps
-from flowdistill.fitting.run_state import RunState, unused_files
+from flowdistill.fitting.run_folder import RunState, unused_files
 from flowdistill.inference import hmm
 from flowdistill.runs.options import FitOptions, write_options
 from flowdistill.runs.spec import EncoderOptions

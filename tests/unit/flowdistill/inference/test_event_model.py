@@ -14,7 +14,7 @@ from small_fit import write_video
 import flowdistill
 from flowdistill.__main__ import main
 from flowdistill.fitting.evaluation import read_results
-from flowdistill.fitting.run_state import current_encoders
+from flowdistill.fitting.run_folder import current_encoders
 
 # These datasets are tiny on purpose.
 pytestmark = pytest.mark.filterwarnings("ignore::flowdistill.DataWarning")

@@ -19,7 +19,7 @@ from scipy.sparse import coo_array
 from scipy.sparse.csgraph import connected_components
 from scipy.spatial.distance import cdist
 
-from flowdistill.labels.inventory import build_inventory
+from flowdistill.fitting.labels.manifest import build_inventory
 from flowdistill.runs.dataset import FitDataset
 from pipeline_lib.artifacts.layout import SPLIT, Layout
 from pipeline_lib.artifacts.manifest_summary import read_summary

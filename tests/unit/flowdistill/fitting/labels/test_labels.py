@@ -20,10 +20,10 @@ from flowdistill.__main__ import main
 from flowdistill.api.runs import open_run
 from flowdistill.frames.reader import packet_timing
 from flowdistill.labels.formats import read_rows
-from flowdistill.labels.inventory import build_inventory
+from flowdistill.fitting.labels.manifest import build_inventory
 from flowdistill.labels.listing import listed_recordings
-from flowdistill.labels.scan import read_dataset
-from flowdistill.labels.summary import describe_labels
+from flowdistill.fitting.labels.reading import read_dataset
+from flowdistill.fitting.labels.summary import describe_labels
 from flowdistill.runs.dataset import FitDataset
 from flowdistill.study.extension import StudyExtension
 from flowdistill.temporal.events import Event, Recording, known

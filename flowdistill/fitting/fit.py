@@ -24,12 +24,12 @@ from flowdistill.fitting.features.extract import extract_features
 from flowdistill.fitting.history import activate, current_model, stale_export_warning
 from flowdistill.fitting.report import next_commands, results_text
 from flowdistill.fitting.result import DataWarning, FitResult
-from flowdistill.fitting.run_state import RunState, locked
+from flowdistill.fitting.run_folder import RunState, locked
 from flowdistill.fitting.status import write_fit_status
 from flowdistill.fitting.train import train, training_key, with_encoders
-from flowdistill.labels.scan import Kind, read_dataset, with_edits
+from flowdistill.fitting.labels.reading import Kind, read_dataset, with_edits
 from flowdistill.labels.source import LabelSource
-from flowdistill.labels.summary import describe_labels, label_warnings
+from flowdistill.fitting.labels.summary import describe_labels, label_warnings
 from flowdistill.runs.held_out import HELD_OUT
 from flowdistill.runs.layout import FUSION, FUSION_REPORT, RunLayout
 from flowdistill.runs.options import FitOptions

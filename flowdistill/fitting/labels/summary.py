@@ -10,7 +10,7 @@ from pathlib import Path
 
 from flowdistill.labels.hints import pieces_hints
 from flowdistill.labels.paths import VideoIndex
-from flowdistill.labels.scan import MIN_RECORDING_SECONDS, DatasetScan, label_files, typical_seconds
+from flowdistill.fitting.labels.reading import MIN_RECORDING_SECONDS, DatasetScan, label_files, typical_seconds
 from flowdistill.temporal.events import Recording, Span, subtract_spans, total_seconds
 from pipeline_lib.datasets.label_checks import warn_about_classes, warn_about_groups
 from pipeline_lib.datasets.matching import UNKNOWN_FILES, FileIndex, match, unknown_files

@@ -8,8 +8,8 @@ import pytest
 from hypothesis import Phase, given, settings
 from hypothesis import strategies as st
 
-from flowdistill.labels.inventory import build_inventory
-from flowdistill.labels.scan import scan_dataset
+from flowdistill.fitting.labels.manifest import build_inventory
+from flowdistill.fitting.labels.reading import scan_dataset
 from pipeline_lib.artifacts.layout import MANIFEST
 from pipeline_lib.artifacts.tables import read_table
 from pipeline_lib.config.data import DatasetConfig

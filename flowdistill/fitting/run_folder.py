@@ -18,7 +18,7 @@ from pydantic import ValidationError
 
 from flowdistill.encoders.store import clip_footage, observed_footage
 from flowdistill.labels.listing import listed_recordings
-from flowdistill.labels.scan import label_files, scan_dataset
+from flowdistill.fitting.labels.reading import label_files, scan_dataset
 from flowdistill.labels.source import LabelSource
 from flowdistill.runs.dataset import FitDataset
 from flowdistill.runs.layout import FUSION, RunLayout
@@ -174,7 +174,7 @@ def make_spec(run: Path, options: FitOptions, dataset: FitDataset, source: Label
         num_cores: The number of processes that probe videos.
     """
     # The data checks are slow to import, and opening a run seldom needs them.
-    from flowdistill.labels.inventory import DATASET_NAME, build_inventory
+    from flowdistill.fitting.labels.manifest import DATASET_NAME, build_inventory
 
     # At 270 pixels, the tightest zoom still matches the resolution of the motion encoder. Backbones need more.
     short_side = options.short_side or (270 if dataset.window else 360)

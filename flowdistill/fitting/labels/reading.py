@@ -14,7 +14,7 @@ from flowdistill.labels.formats import TABLE_SUFFIXES, read_rows
 from flowdistill.labels.listing import listed_video
 from flowdistill.labels.paths import VideoIndex, is_below, label_folders
 from flowdistill.labels.source import LABEL_FILES, LabelSource
-from flowdistill.labels.timed_tables import EXPORT_COLUMN, video_beside
+from flowdistill.fitting.labels.event_table import EXPORT_COLUMN, video_beside
 from flowdistill.runs.dataset import FitDataset, Whereabouts
 from flowdistill.runs.layout import RunLayout
 from flowdistill.temporal.events import Recording, is_multi_label, is_partly_scored, overlaps
