@@ -19,12 +19,12 @@ from typing import TYPE_CHECKING, Any
 from pipeline_lib import __version__ as __version__
 
 if TYPE_CHECKING:
-    from flowdistill.fitting.fit import fit
-    from flowdistill.fitting.run_features import RunFeatures
     from flowdistill.clip_dataset import ClipDataset
     from flowdistill.encoders.base import FrozenEncoder
     from flowdistill.encoders.registry import register_encoder
+    from flowdistill.fitting.fit import fit
     from flowdistill.fitting.result import DataWarning, FitResult
+    from flowdistill.fitting.run_features import RunFeatures
     from flowdistill.flow.in_memory import compute_flow
     from flowdistill.frames.views import View
     from flowdistill.inference.load import create_model, load_model

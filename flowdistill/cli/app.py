@@ -26,12 +26,7 @@ from pipeline_lib.utils.suggestions import forget_config
 app = common.App(add_completion=False, no_args_is_help=True, context_settings={"help_option_names": ["-h", "--help"]})
 
 _PANELS: dict[str, list[Any]] = {
-    "Train on your own videos": [
-        distill.distill,
-        fit.fit,
-        fit.history,
-        trust.trust,
-    ],
+    "Train on your own videos": [distill.distill, fit.fit, trust.trust],
     "Use a model": [predict.predict, predict.features, models.export],
     "Extract optical flow": [flow.flow],
     "Run the papers' experiments": [
@@ -66,7 +61,6 @@ for panel, commands in _PANELS.items():
             app.command(rich_help_panel=panel, context_settings=settings)(command)
 app.command(hidden=True)(maintenance.schema)
 app.command(hidden=True)(predict.infer_shard)
-app.command(hidden=True)(fit.embed_shard)
 
 
 @app.callback(invoke_without_command=True)

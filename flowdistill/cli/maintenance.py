@@ -63,7 +63,7 @@ def check(
         folder = distilled.layout.manifest_folder(DATASET)
         options = [key for key, value in distilled.settings.objective.items() if value]
     elif run_layout(folder):
-        from flowdistill.api.runs import open_run
+        from flowdistill.fitting.run_folder import open_run
 
         folder = open_run(folder).manifest
     print(check_table(folder, reason, limit, options))
@@ -130,7 +130,7 @@ def schema(
 
 
 def gc(
-    run: Annotated[Path | None, Argument(help="A folder of `distill`, or of `fit`, whose models are kept.")] = None,
+    run: Annotated[Path | None, Argument(help="A folder of `distill`, or of `fit`, whose model is kept.")] = None,
     keep: Annotated[
         list[Path] | None, Option(help="Also keep the results of this config file. Can be repeated.")
     ] = None,
@@ -161,8 +161,7 @@ def gc(
 
 
 def _collect_run_garbage(run: Path, yes: bool) -> None:
-    from flowdistill.api.runs import open_run
-    from flowdistill.fitting.run_folder import locked, unused_files
+    from flowdistill.fitting.run_folder import locked, open_run, unused_files
 
     spec = open_run(run)
     with locked(spec.run):

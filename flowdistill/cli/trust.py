@@ -1,4 +1,4 @@
-"""Approve the plug-ins, files and links with which a run reaches beyond its own folder."""
+"""Approve the plug-ins and links with which a run reaches beyond its own folder."""
 
 from pathlib import Path
 from typing import Annotated
@@ -13,24 +13,21 @@ def trust(
     run: Annotated[Path, typer.Argument(help="An output folder of `fit` or `distill`.")],
     yes: Annotated[bool, typer.Option("--yes", help="Approve the listed items without asking.")] = False,
 ) -> None:
-    """Allow a run from somebody else to execute its plug-ins and to change files outside its folder.
+    """Allow a run from somebody else to execute its plug-ins and to write through its links.
 
     The command lists what the run asks for. An approval applies only on this machine, and ends if the code changes.
     """
     from flowdistill.runs import trust as permissions
     from flowdistill.runs.distill_folder import DistillFolder
-    from flowdistill.runs.layout import is_run
-    from flowdistill.runs.options import FitOptions, parse_options
+    from flowdistill.runs.options import stored_plugins
 
     if not run.is_dir():
         raise UserError(f"{run} is not a folder.")
-    options = parse_options(run) if is_run(run) else FitOptions(labels="")
     distilled = DistillFolder.find(run)
-    sources = distilled.plugins if distilled else options.available_plugins
+    sources = distilled.plugins if distilled else stored_plugins(run)
     plugins = [source for source in sources if not permissions.may_import(source)]
-    files = [path for path in (options.sheet, options.regions) if path and not permissions.may_edit(run, path)]
     links = permissions.untrusted_links(run)
-    if not (plugins or files or links):
+    if not (plugins or links):
         print(f"{run} needs no approval.")
         return
 
@@ -41,8 +38,6 @@ def trust(
         neighbors = [repr(str(file)) for file in permissions.plugin_code(source) if not file.samefile(source)]
         if neighbors:
             print(f"  and run the code next to it: {first_few(neighbors, 20)}")
-    for path in files:
-        print(f"- replace {path!r} when you edit it in `review`")
     for link, target in links.items():
         print(f"- write and delete files in {str(target)!r}, through the link {str(link)!r}")
 
@@ -50,8 +45,6 @@ def trust(
         raise UserError("Nothing was approved. To approve these items, run the same command with --yes.")
     for source in plugins:
         permissions.trust_code(source)
-    for path in files:
-        permissions.trust_file(run, path)
     for link in links:
         permissions.trust_link(link)
     print("Approved.")

@@ -15,7 +15,6 @@ from flowdistill.encoders.rows import StoredRows
 from flowdistill.frames.sliding_windows import Timing
 from flowdistill.runs.layout import RunLayout
 from flowdistill.runs.spec import EncoderRecord, FeatureRequest, FeatureSpec, FitSpec, Footage
-from flowdistill.temporal.observation import Observation
 from pipeline_lib.artifacts.checksums import cached_file_digest
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.storage import as_path, is_remote
@@ -28,31 +27,19 @@ def content_digest(file: str) -> str:
     return hash_file(as_path(file), whole=False) if is_remote(file) else cached_file_digest(Path(file))
 
 
-def observed_footage(observation: Observation, seconds: float = 0.0) -> Footage:
-    """Identify the footage of an observation by the content of its files, the box of its region and its trial."""
-    return Footage(
-        contents=tuple(map(content_digest, observation.files)),
-        box=observation.region.box if observation.region else None,
-        start=observation.start,
-        end=observation.end,
-        files=observation.files,
-        seconds=seconds,
-    )
-
-
 def recording_footage(file: str, seconds: float = 0.0) -> Footage:
-    """Identify the footage of a whole video by its content."""
-    return Footage(contents=(content_digest(file),), files=(file,), seconds=seconds)
+    """Identify the footage of a whole recording, which lasts ``seconds``, by the content of its file."""
+    return Footage(content=content_digest(file), file=file, seconds=seconds)
 
 
 def clip_footage(entry: Mapping[str, Any]) -> Footage:
     """Identify the footage of a clip, given its entry in a shard list."""
     is_sampled = entry["digest"].startswith("sampled-")
     return Footage(
-        contents=(content_digest(entry["path"]) if is_sampled else entry["digest"],),
+        content=content_digest(entry["path"]) if is_sampled else entry["digest"],
         start=entry.get("start", 0.0),
         end=entry.get("end"),
-        files=(entry["path"],),
+        file=entry["path"],
         probe={key: entry[key] for key in ("fps", "num_frames", "sampled_digest", *SOURCE_KEYS) if key in entry},
     )
 
@@ -68,7 +55,7 @@ def find_features(layout: RunLayout, footage: Footage, encoders: Mapping[str, En
 
     Args:
         layout: The layout of the run folder.
-        footage: The content hash and time range of the video.
+        footage: The content hash and the time range of the video.
         encoders: The encoders, by name.
 
     Returns:
@@ -95,7 +82,6 @@ class FeatureStore:
 
     Args:
         spec: The videos and the encoders.
-        allow_missing: Whether to omit videos whose features have not been computed, instead of raising ``UserError``.
 
     Attributes:
         ids: The manifest ids of the videos that have features.
@@ -103,17 +89,16 @@ class FeatureStore:
         specs: The available features, keyed by a name such as ``motion_zoom.mirrored`` or ``appearance.global``.
     """
 
-    def __init__(self, spec: FitSpec, allow_missing: bool = False) -> None:
+    def __init__(self, spec: FitSpec) -> None:
         self.rejected = spec.rejected
         self._rows: dict[str, dict[str, StoredRows]] = {}
         for id in sorted(spec.footage.keys() - spec.rejected.keys()):
             stored = find_features(spec.layout, spec.footage[id], spec.encoders)
-            if stored:
-                self._rows[id] = stored
-            elif not allow_missing:
+            if not stored:
                 raise UserError(
                     f"{spec.run} has no features for {id} yet. Run `flowdistill fit` to resume feature extraction."
                 )
+            self._rows[id] = stored
         self.ids = sorted(self._rows)
 
         self.specs: dict[str, FeatureSpec] = {}

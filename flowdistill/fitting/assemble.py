@@ -3,7 +3,7 @@
 from typing import NamedTuple
 
 import numpy as np
-import pyarrow as pa
+import pandas as pd
 import torch
 
 from flowdistill.encoders.base import Encoders, encoder_class
@@ -14,18 +14,22 @@ from flowdistill.fitting.classifiers.familiarity import fit_detectors
 from flowdistill.fitting.classifiers.targets import evenly_spaced
 from flowdistill.fitting.evaluation import FitEvaluation
 from flowdistill.runs.spec import FeatureSpec, FitSpec, FusedConfig
+from flowdistill.temporal.timeline import Timeline
 from pipeline_lib.loading.training_clips import summarize_clips
 
 _MAX_TIMED_VIDEOS = 3000
 
 
 class Fitted(NamedTuple):
-    """The final model, and the results, predictions and HTML report of its evaluation."""
+    """The final model, and the results, held-out predictions and HTML report of its evaluation.
+
+    The predictions are a table with a row per clip, or a timeline per recording.
+    """
 
     config: FusedConfig
     tensors: dict[str, torch.Tensor]
     results: FitEvaluation
-    predictions: pa.Table
+    predictions: pd.DataFrame | list[Timeline]
     report: str
 
 

@@ -1,12 +1,11 @@
 """Train and evaluate a clip classifier: build the targets and splits, predict held-out clips, and compute metrics."""
 
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable
 from dataclasses import dataclass, replace
 from typing import NamedTuple
 
 import numpy as np
 import pandas as pd
-import pyarrow as pa
 from scipy.special import softmax
 from sklearn.preprocessing import MultiLabelBinarizer
 from sklearn.utils.class_weight import compute_sample_weight
@@ -159,19 +158,11 @@ def split_videos(spec: FitSpec, videos: LabeledVideos) -> Splits:
     if len(videos.classes) < 2:
         raise TooFewLabels(f"A model needs two classes, but the usable videos have {len(videos.classes)}.")
 
-    # An accepted suggestion agrees with the model by construction, so it is trained on but never evaluated.
-    # Edits do not apply to the user's own test set.
-    accepted = np.flatnonzero(videos.table["id"].isin(spec.accepted_suggestions))
-
-    def held_out(number: int) -> np.ndarray:
-        rows = videos.rows(number, "validation")
-        return rows if number == spec.final_split else np.setdiff1d(rows, accepted)
-
     def is_usable(number: int) -> bool:
-        return len(videos.rows(number, "train")) >= 2 and len(held_out(number)) >= 1
+        return len(videos.rows(number, "train")) >= 2 and len(videos.rows(number, "validation")) >= 1
 
     def split(number: int) -> Split:
-        return videos.split(videos.rows(number, "train"), held_out(number), spec.class_weights)
+        return videos.split(videos.rows(number, "train"), videos.rows(number, "validation"), spec.class_weights)
 
     folds = [split(number) for number in spec.folds if is_usable(number)]
     has_test_set = is_usable(spec.final_split)
@@ -264,10 +255,10 @@ class ClipModels:
         """The model that is saved."""
         return self.models[self.splits.final]
 
-    def predict(self, encoders: Collection[str] | None = None, splits: Sequence[Split] | None = None) -> Predictions:
-        """Predict the held-out videos of ``splits`` using ``encoders``. The defaults give the reported result."""
-        splits = splits or self.splits.evaluated
-        return Predictions.concatenate(predict_held_out(self.videos, self.models[split], encoders) for split in splits)
+    def predict(self, encoders: Collection[str] | None = None) -> Predictions:
+        """Predict the videos of the evaluation using ``encoders``. The default of all gives the reported result."""
+        models = [self.models[split] for split in self.splits.evaluated]
+        return Predictions.concatenate(predict_held_out(self.videos, model, encoders) for model in models)
 
     def evaluate(self, predictions: Predictions) -> ClassificationResult:
         """Compute the metrics of held-out predictions."""
@@ -318,37 +309,21 @@ def summarize(fitted: ClipModels) -> FitEvaluation:
     )
 
 
-def predictions_table(fitted: ClipModels) -> pa.Table:
-    """List the held-out predictions of the fused model, including the folds if there is a test or validation set.
+def predictions_table(fitted: ClipModels) -> pd.DataFrame:
+    """List the held-out predictions of the fused model that the metrics are computed from, sorted by id.
 
-    The columns are ``id``, ``video`` (the file), ``start`` and ``end`` (null for a whole file), ``group``, ``subset``
-    (``train``, ``validation`` or ``test``), ``label``, ``prediction`` and ``probabilities``.
+    The columns are ``id``, ``video`` (the file), ``start`` and ``end`` (NaN for a whole file), ``group``, ``label``,
+    ``prediction`` and ``probabilities``.
     """
     videos = fitted.videos
-    subsets = {"train": fitted.splits.folds}
-    if fitted.splits.held_out != "folds":
-        subsets[fitted.splits.held_out] = fitted.splits.evaluated
-
-    tables = []
-    for subset, splits in subsets.items():
-        if not splits:
-            continue
-
-        predictions = fitted.predict(splits=splits)
-        rows = videos.table.iloc[predictions.rows]
-        columns = {
-            "id": list(rows["id"]),
-            "video": list(rows["path"]),
-            "start": pa.array(rows["start"], pa.float64()),
-            "end": pa.array(rows["end"], pa.float64()),
-            "group": videos.groups[predictions.rows].tolist(),
-            "subset": [subset] * len(rows),
-            "label": videos.names(videos.labels[predictions.rows]),
-            "prediction": videos.names(predictions.decisions),
-            "probabilities": list(predictions.probabilities.astype(np.float32)),
-        }
-        tables.append(pa.table(columns))
-    return pa.concat_tables(tables).sort_by("id")
+    predictions = fitted.predict()
+    rows = videos.table.iloc[predictions.rows]
+    table = rows[["id", "path", "start", "end"]].rename(columns={"path": "video"})
+    table["group"] = videos.groups[predictions.rows]
+    table["label"] = videos.names(videos.labels[predictions.rows])
+    table["prediction"] = videos.names(predictions.decisions)
+    table["probabilities"] = list(predictions.probabilities.astype(np.float32))
+    return table.sort_values("id", ignore_index=True)
 
 
 def fit_clips(spec: FitSpec) -> Fitted:
@@ -374,5 +349,5 @@ def fit_clips(spec: FitSpec) -> Fitted:
 
     results = replace(summarize(fitted), backbone=spec.backbone, rejected=store.rejected)
     predictions = predictions_table(fitted)
-    report = clips_report(results, predictions.to_pandas(), store, spec.manifest)
+    report = clips_report(results, predictions, store, spec)
     return Fitted(config, tensors, results, predictions, report)

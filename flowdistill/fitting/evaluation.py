@@ -6,10 +6,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Literal
 
-from pydantic import TypeAdapter
-
 from flowdistill.runs.layout import FUSION_RESULTS
-from flowdistill.temporal.agreement_scores import Agreement
 from pipeline_lib.artifacts.provenance import check_companion
 
 
@@ -29,9 +26,6 @@ class FitEvaluation:
         classes: The class names.
         per_class: The metrics of each class. None for single-label clip classification.
         thresholds: The event recall and the false alarm rate at several probability thresholds.
-        agreement: How well the held-out bout count, duration and latency of each class agree with hand coding.
-        folds: For the title of each recording, the index of the split that holds it out, or -1 if it was split by time.
-        trained_on: The titles of the recordings whose labels were trained on.
         gain: The improvement from adding motion to appearance, as a ``mean`` and a paired confidence ``interval``. None
             unless both encoders were evaluated.
         weights: The fusion weight of each view, which is 0 if it is not used.
@@ -54,9 +48,6 @@ class FitEvaluation:
     classes: Sequence[str] = ()
     per_class: Mapping[str, Mapping[str, float]] | None = None
     thresholds: Mapping[str, Mapping[str, float]] = field(default_factory=dict)
-    agreement: tuple[Agreement, ...] = ()
-    folds: Mapping[str, int] = field(default_factory=dict)
-    trained_on: Sequence[str] = ()
     gain: Mapping[str, Any] | None = None
     weights: Mapping[str, float] = field(default_factory=dict)
     backbone: str | None = None
@@ -93,6 +84,4 @@ def read_results(model: Path) -> FitEvaluation:
     path = model.with_name(FUSION_RESULTS)
     content = path.read_bytes()
     check_companion(model, path, content)
-    fields = json.loads(content)
-    fields["agreement"] = TypeAdapter(tuple[Agreement, ...]).validate_python(fields["agreement"])
-    return FitEvaluation(**fields)
+    return FitEvaluation(**json.loads(content))

@@ -1,31 +1,22 @@
-"""Present the results of ``fit`` in the terminal, as an HTML report and as a table of held-out predictions."""
+"""Present the results of ``fit`` in the terminal and as an HTML report."""
 
-import html
-import re
 import shutil
 import textwrap
 from collections.abc import Mapping, Sequence
-from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 import pandas as pd
 from markupsafe import Markup
 
-from flowdistill.fitting.evaluation import FitEvaluation, read_results
-from flowdistill.runs.held_out import HELD_OUT, write_predictions
-from flowdistill.runs.layout import FUSION_PREDICTIONS, FUSION_REPORT
-from flowdistill.runs.options import path_resolver
-from flowdistill.temporal.agreement_scores import VERDICTS, Agreement, list_measures
+from flowdistill.fitting.evaluation import FitEvaluation
+from flowdistill.runs.spec import FitSpec
 from flowdistill.temporal.events import list_spans
-from pipeline_lib.artifacts.atomic import write_bytes
-from pipeline_lib.artifacts.tables import read_table
 from pipeline_lib.manifest.summarize import findings_html, read_findings
 from pipeline_lib.metrics.intervals import Interval
 from pipeline_lib.report.parts import SummaryTile, split_tile, verdict_tile
 from pipeline_lib.utils.errors import counted, first_few
-from pipeline_lib.utils.platforms import relative_path
-from pipeline_lib.utils.storage import is_remote
+from pipeline_lib.utils.platforms import shell_command
 from pipeline_lib.utils.text import data_url, load_template, text_table
 
 if TYPE_CHECKING:
@@ -127,57 +118,12 @@ def _views_sentence(results: FitEvaluation) -> str:
     return sentence
 
 
-def measures_verdict(agreements: Sequence[Agreement]) -> SummaryTile:
-    """Summarize how well the predicted bout counts, durations and latencies agree with hand coding."""
-    parts = []
-    for verdict in VERDICTS:
-        matching = [agreement for agreement in agreements if agreement.verdict == verdict]
-        if matching:
-            parts.append(f"{verdict.capitalize()}: {list_measures(matching)}.")
-
-    question = "Do predicted measures agree with my coding?"
-    detail = " ".join(parts)
-    verdicts = {agreement.verdict for agreement in agreements}
-    good = verdicts & {"good", "excellent"}
-    if good:
-        return (
-            SummaryTile(question, "Yes", detail, "good")
-            if good == verdicts
-            else SummaryTile(question, "Some do", detail)
-        )
-    if verdicts & {"poor", "moderate"}:
-        return SummaryTile(question, "No", detail, "bad")
-    return SummaryTile(question, "Not rated", detail)
-
-
-def describe_model(results: FitEvaluation) -> str:
-    """Describe an event detector and its evaluation for the methods section of a paper."""
-    evaluated = counted(results.num_evaluated, "recording")
-    protocol = f"In {results.num_folds}-fold cross-validation on {evaluated}"
-    if results.held_out != "folds":
-        protocol = f"On a separate {results.held_out} set of {evaluated}"
-    elif results.is_split_by_time:
-        protocol += ", with folds that were parts of the same recordings"
-
-    method = "ridge regression and gradient-boosted trees on frozen video features, decoded by a hidden Markov model"
-    for label, weight in results.threshold_weights.items():
-        if weight:
-            method += f"; for {label}, a threshold on the number of changed pixels had a weight of {weight:.0%}"
-
-    low, high = results.interval
-    return (
-        f"The model ({method}) was trained on labels from {counted(results.num_train, 'recording')}. "
-        f"{protocol}, its segmental F1 score at an overlap of 0.5 was {results.score:.2f} "
-        f"(95% CI {low:.2f} to {high:.2f})."
-    )
-
-
 def sentences(results: FitEvaluation) -> dict[str, str]:
     """Describe an evaluation in sentences, by topic.
 
     Returns:
         The text for each topic. ``evaluation`` describes the protocol, and ``final`` describes the saved model. The
-        optional topics are ``motion`` (whether it helped), ``measures`` (their verdicts) and ``warning``.
+        optional topics are ``motion`` (whether it helped) and ``warning``.
     """
     evaluated = _count(results, results.num_evaluated)
     trained = _count(results, results.num_train)
@@ -185,9 +131,6 @@ def sentences(results: FitEvaluation) -> dict[str, str]:
     text = {}
     if results.gain:
         text["motion"] = _motion_sentence(results.gain)
-    if results.agreement:
-        verdicts = measures_verdict(results.agreement).detail
-        text["measures"] = f"Agreement of the measures with your coding (ICC): {verdicts} The report has the details."
 
     if results.is_split_by_time:
         text["evaluation"] = (
@@ -213,7 +156,7 @@ def sentences(results: FitEvaluation) -> dict[str, str]:
         places = [f"{id} ({list_spans(spans)})" for id, spans in results.unfamiliar.items()]
         text["evaluation"] += (
             f" The video is unlike the training data in {counted(len(places), 'recording')}: {first_few(places, 3)}. "
-            "This unfamiliar time counts as unobserved unless you code it by hand."
+            "Predictions are less reliable there."
         )
 
     if results.held_out == "test":
@@ -236,40 +179,32 @@ def evaluations(results: FitEvaluation) -> dict[str, Any]:
     return {protocol: {"num_videos": results.num_evaluated, "metrics": metrics}}
 
 
-def results_text(results: FitEvaluation, previous: FitEvaluation | None = None) -> str:
-    """Format the results for a terminal. If there is a ``previous`` model, inputs are listed only if they changed."""
-    text = sentences(results)
-    if previous:
-        text.pop("motion", None)
-        del text["final"]
-        if _used_views(results) != _used_views(previous):
-            text["final"] = f"* Now uses {_used_views(results)}."
-
+def results_text(results: FitEvaluation) -> str:
+    """Format the results for a terminal."""
     width = min(shutil.get_terminal_size().columns, 120)
-    paragraphs = [textwrap.fill(paragraph, width) for paragraph in text.values()]
+    paragraphs = [textwrap.fill(paragraph, width) for paragraph in sentences(results).values()]
     return "\n".join([text_table(*table(results, without=("f1_25", "f1_10", "edit"))), *paragraphs])
 
 
-def next_commands(results: FitEvaluation, run: str = "RUN") -> list[str]:
-    """Return the commands that use and improve the model."""
+def next_commands(results: FitEvaluation, run: str) -> list[str]:
+    """Return the commands that use the model in the folder ``run``."""
+    run = shell_command([run])
     if results.finds_events:
         predict = f"flowdistill predict {run} long.mp4 --timeline -o predicted.csv -o timeline.html"
     else:
         predict = f"flowdistill predict {run} new.mp4 -o predictions.csv"
-    return [predict, f"flowdistill review {run}", f"flowdistill export {run}"]
+    return [predict, f"flowdistill export {run}"]
 
 
-def page_context(results: FitEvaluation, manifest: Path) -> dict[str, Any]:
-    """Build the template context common to the clip and recording reports. ``manifest`` holds the data checks."""
-    findings = read_findings(manifest)
+def page_context(results: FitEvaluation, spec: FitSpec) -> dict[str, Any]:
+    """Build the template context common to the clip and recording reports."""
+    findings = read_findings(spec.manifest)
     text = sentences(results)
     score = f"{100 * results.score:.1f}% {METRICS[results.metric]}"
     tiles = [SummaryTile("How good is my model?", score, f"95% CI {Interval(0, *results.interval).format()}")]
     if results.gain:
         low, high = results.gain["interval"]
         tiles.append(verdict_tile("Did motion help?", low, high, text["motion"]))
-    if results.finds_events:
-        tiles.append(measures_verdict(results.agreement))
     tiles.append(split_tile(findings))
 
     header, rows = table(results)
@@ -280,18 +215,12 @@ def page_context(results: FitEvaluation, manifest: Path) -> dict[str, Any]:
         "results": results,
         "title": f"Your model: {classes}, {_count(results, results.num_train)}",
         "tiles": tiles,
-        "commands": next_commands(results),
+        "commands": next_commands(results, spec.name),
         "header": header,
         "rows": rows,
         "text": text,
         "checks": Markup(findings_html(findings)),
     }
-
-
-def _reported(predictions: pd.DataFrame, results: FitEvaluation) -> pd.DataFrame:
-    """Select the predictions that the metrics are computed from."""
-    subset = "train" if results.held_out == "folds" else results.held_out
-    return predictions[predictions["subset"] == subset].reset_index(drop=True)
 
 
 def _mistakes(predictions: pd.DataFrame, classes: Sequence[str], store: "FeatureStore") -> list[MistakePreview]:
@@ -312,16 +241,15 @@ def _mistakes(predictions: pd.DataFrame, classes: Sequence[str], store: "Feature
     return mistakes
 
 
-def clips_report(results: FitEvaluation, predictions: pd.DataFrame, store: "FeatureStore", manifest: Path) -> str:
+def clips_report(results: FitEvaluation, predictions: pd.DataFrame, store: "FeatureStore", spec: FitSpec) -> str:
     """Render the self-contained HTML report of a clip classifier.
 
     Args:
         results: The classifier's evaluation.
         predictions: The rows of ``predictions_table``.
         store: Holds the previews and thumbnails of the clips.
-        manifest: The folder with the data checks.
+        spec: Names the run and its data checks.
     """
-    predictions = _reported(predictions, results)
     matrix = None
     if results.per_class is None:
         matrix = pd.crosstab(predictions["label"].to_numpy(), predictions["prediction"].to_numpy())
@@ -334,53 +262,10 @@ def clips_report(results: FitEvaluation, predictions: pd.DataFrame, store: "Feat
         thumbnails[_view_title(feature.view)] = [data_url(store.thumbnail(id, feature)) for id in examples]
 
     return load_template(__package__, DATA_FILES).render(
-        **page_context(results, manifest),
+        **page_context(results, spec),
         mistakes=_mistakes(predictions, results.classes, store),
         matrix=matrix,
         shows_matrix=len(results.classes) <= MAX_MATRIX_CLASSES,
         examples=examples,
         thumbnails=thumbnails,
     )
-
-
-def publish(model: Path, folder: Path, run: str) -> None:
-    """Write a model's ``report.html`` and ``held_out.csv`` to the run folder, with paths relative to that folder.
-
-    Args:
-        model: The weights file. The results are read from the same folder.
-        folder: The run's folder.
-        run: The shell-quoted path of the run, for the commands that the report suggests.
-    """
-    # The saved report has the placeholder RUN instead of a path, so that the run can be moved.
-    page = model.with_name(FUSION_REPORT).read_text("utf-8")
-    page = re.sub(r"(<code>flowdistill \w+) RUN\b", lambda match: f"{match[1]} {html.escape(run)}", page)
-    write_bytes(folder / FUSION_REPORT, page.encode("utf-8", "backslashreplace"))
-
-    resolve = path_resolver(folder)
-
-    def relocate(video: str, start: Path = Path()) -> str:
-        return video if is_remote(video) else relative_path(resolve(video), start)
-
-    results = read_results(model)
-    if results.finds_events:
-        # These modules import matplotlib, which is not needed for a clip classifier.
-        from flowdistill.inference.timeline_files import write as write_timelines
-        from flowdistill.runs.timeline_table import read_timelines
-
-        timelines = read_timelines(model.with_name(FUSION_PREDICTIONS))
-        write_timelines(folder / HELD_OUT, [timeline.map_paths(relocate) for timeline in timelines])
-    else:
-        predictions = read_table(model.with_name(FUSION_PREDICTIONS)).to_pandas()
-        videos = [relocate(video, folder) for video in predictions["video"]]
-        write_held_out(folder / HELD_OUT, predictions.assign(video=videos), results)
-
-
-def write_held_out(path: Path, predictions: pd.DataFrame, results: FitEvaluation) -> None:
-    """Write the evaluated clip predictions to a CSV file, with one probability column per class.
-
-    Args:
-        path: The file to write.
-        predictions: The rows of ``predictions_table``.
-        results: The evaluation, which selects the subset.
-    """
-    write_predictions(path, _reported(predictions, results), results.classes)

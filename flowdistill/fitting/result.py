@@ -8,9 +8,11 @@ from typing import TYPE_CHECKING, Self
 import pandas as pd
 
 from flowdistill.fitting.evaluation import read_results
-from flowdistill.fitting.history import MODELS, current_model
 from flowdistill.runs.held_out import HELD_OUT
-from flowdistill.runs.options import path_resolver, run_plugins
+from flowdistill.runs.layout import FUSION
+from flowdistill.runs.options import run_path_resolver, run_plugins
+from flowdistill.runs.spec import run_layout
+from pipeline_lib.artifacts.checksums import CorruptFileError, file_digest
 from pipeline_lib.utils.errors import UserError
 
 if TYPE_CHECKING:
@@ -23,12 +25,11 @@ class DataWarning(UserWarning):
 
 @dataclass(frozen=True)
 class FitResult:
-    """A model from :func:`flowdistill.fit` with its evaluation. A later refit of the run does not change it.
+    """A model from :func:`flowdistill.fit` with its evaluation.
 
     Attributes:
         run: The output folder.
-        needs: The labels that are still needed, if there were too few to fit a model. Otherwise empty.
-        weights: The model's file. None after a dry run, or with too few labels.
+        weights: The model's file. None after a dry run.
         metrics: The held-out metrics, as fractions. The main metric is ``top1`` for clips, ``map`` for multi-label
             clips and ``f1_50`` for recordings. Recordings also have the rates ``false_alarms_per_hour`` and
             ``false_seconds_per_hour``.
@@ -40,35 +41,40 @@ class FitResult:
     """
 
     run: Path
-    needs: str = ""
     weights: Path | None = None
     metrics: dict[str, float] = field(default_factory=dict)
     interval: tuple[float, float] | None = None
     predictions: pd.DataFrame = field(default_factory=pd.DataFrame, repr=False, compare=False)
     warnings: list[str] = field(default_factory=list, compare=False)
     rejected: dict[str, str] = field(default_factory=dict, compare=False)
+    _digest: str = field(default="", repr=False)
 
     @classmethod
     def load(cls, run: str | Path) -> Self:
-        """Read the current model of an output folder, without fitting anything."""
-        run = Path(run).absolute()
-        weights = current_model(run)
-        if weights is None:
-            raise UserError(f"{run} has no saved results for a current model in {MODELS}/. Run `flowdistill fit`.")
+        """Read the model of an output folder with its evaluation, without fitting anything."""
+        run = Path(run).resolve()
+        weights = run / FUSION
+        if run_layout(run) is None or not weights.is_file():
+            raise UserError(f"{run} has no model from `fit`. Run `flowdistill fit` first.")
+        try:
+            results = read_results(weights)
+        except (FileNotFoundError, CorruptFileError) as error:
+            raise UserError(f"The results in {run} are incomplete. Run `flowdistill fit` on it again.") from error
 
-        results = read_results(weights)
         # These columns are read as strings, because a class or a group may have a name such as 01 or NA.
-        names = dict.fromkeys(("label", "prediction", "group", "region", "subject", "observation"), str)
+        names = dict.fromkeys(("label", "prediction", "group"), str)
         predictions = pd.read_csv(run / HELD_OUT, converters=names)
         column = "path" if results.finds_events else "video"
-        predictions[column] = predictions[column].map(path_resolver(run))
-        return cls(run, weights=weights, metrics=results.metrics, interval=results.interval, predictions=predictions)
+        predictions[column] = predictions[column].map(run_path_resolver(run))
+        return cls(run, weights, results.metrics, results.interval, predictions, _digest=file_digest(weights))
 
     @cached_property
     def model(self) -> "Predictor":
-        """The model, loaded on first use. Raises ``UserError`` if none was fitted."""
+        """The model, loaded on first use. Raises ``UserError`` after a dry run, or if a refit has replaced it."""
         from flowdistill.inference.load import load_model
 
         if self.weights is None:
-            raise UserError(f"No model was fitted. {self.needs or 'This was a dry run.'}")
+            raise UserError("No model was fitted, because this was a dry run.")
+        if file_digest(self.weights) != self._digest:
+            raise UserError(f"A later fit has replaced the model in {self.run}. To keep both, use two outputs.")
         return load_model(self.weights, plugins=run_plugins(self.run))

@@ -5,11 +5,11 @@ from pathlib import Path
 import numpy as np
 import pandas as pd
 
-from flowdistill.api.runs import open_run
 from flowdistill.encoders.store import FeatureStore
+from flowdistill.fitting.labels.manifest import listed_recordings
+from flowdistill.fitting.run_folder import open_run
 from flowdistill.frames.reader import missing_fraction
 from flowdistill.frames.views import STEPS_PER_WINDOW, step_times
-from flowdistill.labels.listing import listed_recordings
 from flowdistill.temporal.events import Recording, active, known
 from pipeline_lib.artifacts.layout import MANIFEST
 from pipeline_lib.artifacts.tables import read_table
@@ -19,7 +19,7 @@ from pipeline_lib.utils.errors import UserError, nearest
 
 
 class RunFeatures:
-    """The frozen features of a run of :func:`flowdistill.fit`, as arrays for scikit-learn. The run needs no labels.
+    """The frozen features of a run of :func:`flowdistill.fit`, as arrays for scikit-learn.
 
     Args:
         run: The output folder.
@@ -50,7 +50,8 @@ class RunFeatures:
         videos = manifest.set_index("id").loc[self._store.ids].reset_index()
         subsets = videos[f"subset_{spec.validation_split}"]
         groups = videos["group"].where(videos["group"] != "", videos["id"])
-        samples = videos[["id"]].assign(video=videos["path"], group=groups, is_test=subsets == TEST)
+        paths = [spec.footage[id].file for id in self._store.ids]
+        samples = videos[["id"]].assign(video=paths, group=groups, is_test=subsets == TEST)
 
         if spec.window is None:
             self.samples: pd.DataFrame = samples.assign(label=videos["labels"].map("|".join).mask(subsets == UNLABELED))

@@ -1,73 +1,78 @@
-"""Build a run's ``FitSpec`` from its options and labels, and cache it for ``review`` and other commands.
+"""Prepare, update and open a run, which is the output folder of ``flowdistill fit`` (docs/runs.md).
 
-A run's folder holds three kinds of files (docs/runs.md):
-
-- The user's inputs cannot be recomputed: ``config.yaml``, ``codings/``, ``regions.csv`` and ``sheet.csv``.
-- Everything in ``cache/`` is safe to delete, and is recomputed when needed.
-- The models in ``models/`` are never modified.
+A run holds its options, one model with its evaluation, and a cache that is safe to delete.
 """
 
-import secrets
+import os
+import shutil
+import tempfile
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
-from functools import lru_cache
+from dataclasses import asdict, replace
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING
 
+import pandas as pd
 from pydantic import ValidationError
 
-from flowdistill.encoders.store import clip_footage, observed_footage
-from flowdistill.labels.listing import listed_recordings
-from flowdistill.fitting.labels.reading import label_files, scan_dataset
-from flowdistill.labels.source import LabelSource
-from flowdistill.runs.dataset import FitDataset
-from flowdistill.runs.layout import FUSION, RunLayout
-from flowdistill.runs.options import FitOptions, LastFit, find_base, parse_options, path_resolver, read_options
-from flowdistill.runs.spec import EncoderRecord, FeatureRequest, FitSpec, Footage
-from flowdistill.temporal.regions import read_regions
-from pipeline_lib.artifacts.atomic import write_bytes
+from flowdistill.runs.held_out import HELD_OUT, write_predictions
+from flowdistill.runs.layout import (
+    DATAFRAME_PREFIX,
+    FUSION,
+    FUSION_REPORT,
+    FUSION_RESULTS,
+    HEADER,
+    RunLayout,
+    refuse_review_folder,
+)
+from flowdistill.runs.options import FitOptions, read_options, run_path_resolver, write_options
+from flowdistill.runs.spec import FeatureRequest, FitSpec, run_layout
+from flowdistill.runs.trust import check_links
+from pipeline_lib.artifacts.atomic import atomic_path, write_bytes, write_json
 from pipeline_lib.artifacts.checksums import digest, file_digest
 from pipeline_lib.artifacts.locks import LockHeldError, artifact_lock
-from pipeline_lib.artifacts.provenance import read_metadata
-from pipeline_lib.config.base import Section
-from pipeline_lib.config.data import FrameFormat
-from pipeline_lib.config.errors import parsed
-from pipeline_lib.datasets.matching import FileIndex
-from pipeline_lib.utils import cpu
+from pipeline_lib.artifacts.provenance import companion_digests, distribution_versions, make_record
 from pipeline_lib.utils.errors import UserError
-from pipeline_lib.utils.paths import absolute_path
-from pipeline_lib.utils.platforms import shell_command
-from pipeline_lib.utils.storage import as_path, is_remote
-from pipeline_lib.video.content import file_identity, read_shard_list
+from pipeline_lib.utils.paths import stored_path
+from pipeline_lib.utils.platforms import check_not_in_use, check_path_length, relative_path, shell_command
+from pipeline_lib.utils.storage import is_remote
+
+if TYPE_CHECKING:
+    from flowdistill.fitting.assemble import Fitted
 
 EXCLUDE_FROM_FINGERPRINT = True
 
-
-class RunState(Section):
-    """The cached outcome of the latest ``fit``."""
-
-    spec: FitSpec
-    training_key: str = ""
-    """The digest of everything that ``model`` was trained on."""
-    model: str = ""
-    """The SHA-256 of the resulting model file. It is empty if no model was trained."""
-
-    @classmethod
-    def read(cls, run: Path) -> "RunState | None":
-        """Read the state of a run. Return None if it is missing or damaged."""
-        with suppress(OSError, ValidationError):
-            return _parse_state(RunLayout(run).state().read_bytes())
-        return None
-
-    def write(self) -> None:
-        """Replace the state of the run."""
-        write_bytes(self.spec.layout.state(), self.model_dump_json().encode())
+STAGE = "fuse"
+"""The name of the training in ``stages.lock`` and in the provenance of a model."""
+_RESULT_FILES = (HELD_OUT, FUSION_REPORT, FUSION_RESULTS, FUSION)
 
 
-@lru_cache(maxsize=1)
-def _parse_state(content: bytes) -> RunState:
-    # The review page asks after every edit whether the model is up to date.
-    return RunState.model_validate_json(content)
+def output_folder(labels: str | Path | pd.DataFrame, output: str | Path | None) -> Path:
+    """Return the run that the first two arguments of ``fit`` name.
+
+    Raises:
+        UserError: If they name no run, or a folder with files of the user that a fit would replace or ignore.
+    """
+    if output is None and (isinstance(labels, pd.DataFrame) or run_layout(Path(labels).expanduser()) is None):
+        raise UserError("Name a folder for the results with --output, or give the folder of a run to refit it.")
+    run = Path(str(labels) if output is None else output).expanduser()
+    # Feature files are named after their SHA-256, in subfolders of the run.
+    check_path_length(run.absolute(), reserve=115)
+    if run_layout(run):
+        check_not_in_use(run / HELD_OUT)
+        return run
+
+    refuse_review_folder(run)
+    check_links(run)
+    if run.is_file() or RunLayout(run).config().exists():
+        raise UserError(
+            f"--output {run} was not created by `fit`. Choose a different folder. If it is a run, restore the first "
+            f"line of its config.yaml, which begins with `{HEADER}`."
+        )
+    for name in _RESULT_FILES:
+        if (run / name).exists():
+            raise UserError(f"`fit` would replace {run / name}. Choose a different --output.")
+    return run
 
 
 @contextmanager
@@ -81,269 +86,142 @@ def locked(run: Path) -> Iterator[None]:
         yield
 
 
-def editable_files(run: Path, options: FitOptions, has_recordings: bool) -> dict[str, str]:
-    """Return the files that ``review`` writes, by their key in ``FitDataset``. They need not exist yet."""
-    layout = RunLayout(run)
-    files = {"codings": layout.codings().as_posix()}
-    if has_recordings:
-        files["regions"] = options.regions or layout.regions().as_posix()
-        files["sheet"] = options.sheet or layout.sheet().as_posix()
-    return files
+def _read_spec(run: Path) -> FitSpec | None:
+    """Read the spec of a run's latest fit. Return None if it is missing or damaged."""
+    with suppress(OSError, ValidationError):
+        return FitSpec.model_validate_json(RunLayout(run).spec().read_bytes())
+    return None
 
 
-def _labels_digest(dataset: FitDataset, source: LabelSource) -> str:
-    """Digest everything that the labels are read from."""
-    paths = [as_path(path) for path in [*dataset.label_files, dataset.regions, dataset.sheet] if path]
-    reading = [list(dataset.annotations), dataset.columns, dataset.classes]
-    return digest([source.edits_digest(dataset), reading, *(path.is_file() and file_digest(path) for path in paths)])
+def _remove_unused_inputs(run: Path) -> None:
+    """Delete the manifests and the copies of DataFrames that the run does not refer to."""
+    spec = _read_spec(run)
+    for manifest in RunLayout(run).manifests().glob("[0-9a-f]" * 8):
+        if spec is None or manifest.name != spec.manifest.name:
+            shutil.rmtree(manifest, ignore_errors=True)
+
+    # If the options cannot be read, any of the tables may still be needed.
+    with suppress(UserError):
+        options = read_options(run)
+        for table in run.glob(f"{DATAFRAME_PREFIX}*.csv"):
+            if options is None or table.name != Path(options.labels).name:
+                table.unlink()
 
 
-def _check_labels_exist(run: Path, options: FitOptions) -> None:
-    """Raise ``UserError`` if label files are missing, with a command that keeps all the others."""
-    files = [options.labels, *options.more_labels]
-    missing = [file for file in files if not as_path(file).exists()]
-    if not missing or not RunLayout(run).config().is_file():
-        return
-
-    kept = [file for file in files if file not in missing]
-    reset = ["--reset", "more_labels"] if options.more_labels else []
-    command = shell_command(["flowdistill", "fit", *(kept or ["LABELS"]), "-o", str(run), *reset])
-    verb, pronoun = ("is", "it") if len(missing) == 1 else ("are", "them")
-    remedy = f"name the new location with `{command}`."
-    if kept:
-        remedy = f"continue without {pronoun} with `{command}`. If a file has moved, add its new path after the others."
-    raise UserError(f"{' and '.join(missing)} {verb} missing. Restore {pronoun}, or {remedy}")
+@contextmanager
+def updating(run: Path) -> Iterator[None]:
+    """Lock a run for the duration of a fit. Afterwards, delete the inputs of a failed or a replaced fit."""
+    with locked(run.resolve()):
+        try:
+            yield
+        finally:
+            _remove_unused_inputs(run)
 
 
-def infer_dataset(run: Path, options: FitOptions, source: LabelSource, as_labeled: bool = False) -> FitDataset:
-    """Infer the format, the video folders, the window and the number of folds from the current labels.
+def save_inputs(spec: FitSpec, options: FitOptions) -> None:
+    """Store the options of a fit in its run, and cache its spec for ``open_run``."""
+    write_options(spec.run, options)
+    write_bytes(spec.layout.spec(), spec.model_dump_json().encode())
 
-    With ``as_labeled``, a recording that is missing or has been replaced is read as it was when it was labeled.
+
+def _write_held_out(path: Path, fitted: "Fitted", run: Path) -> None:
+    """Write the held-out predictions as CSV, with paths that are relative to the run."""
+
+    def relative(video: str) -> str:
+        return video if is_remote(video) else relative_path(video, run)
+
+    if isinstance(fitted.predictions, pd.DataFrame):
+        clips = fitted.predictions.assign(video=fitted.predictions["video"].map(relative))
+        write_predictions(path, clips, fitted.results.classes)
+    else:
+        from flowdistill.inference.timeline_files import write
+
+        write(path, [replace(timeline, video=relative(timeline.video)) for timeline in fitted.predictions])
+
+
+def _write_weights(path: Path, fitted: "Fitted", spec: FitSpec) -> None:
+    """Write a model. Its metadata lists the footage that it was given, and the digest of the results next to it."""
+    # These modules import torch, which the other commands that open a run do not need.
+    from flowdistill.fitting.report import evaluations
+    from pipeline_lib.models.io import save_weights
+
+    footage_keys = [footage.key for id, footage in spec.footage.items() if id not in spec.rejected]
+    inputs = {name: record.key for name, record in spec.encoders.items()} | {"footage": digest(footage_keys)}
+    parameters = {"folds": spec.num_folds, "window": spec.window, "class_weights": spec.class_weights}
+    versions = distribution_versions(["lightgbm", "numpy", "scipy"])
+    provenance = make_record(STAGE, ["flowdistill.fitting.train"], parameters, inputs, versions)
+    provenance |= companion_digests([path.with_name(FUSION_RESULTS)])
+
+    metadata = {"config": fitted.config.model_dump(mode="json"), "evaluations": evaluations(fitted.results)}
+    save_weights(path, fitted.tensors, metadata | {"footage": footage_keys, "provenance": provenance})
+
+
+def save_model(spec: FitSpec, options: FitOptions, fitted: "Fitted") -> None:
+    """Replace the model of a run, together with its options, results, report and held-out predictions.
+
+    All files are written elsewhere first, so that an error such as a full disk leaves the previous ones in place.
     """
-    # This raises an error if it is unclear which files a moved run means.
-    find_base(run)
-    _check_labels_exist(run, options)
-    for name, path in options.model_dump(include={"regions", "sheet", "videos"}, exclude_none=True).items():
-        if not as_path(path).exists():
-            option = "region" if name == "regions" else name
-            raise UserError(f"{path} does not exist. Give its new location with --{option}, or pass --reset {option}.")
+    with tempfile.TemporaryDirectory(dir=spec.layout.root) as name:
+        staging = Path(name)
+        _write_held_out(staging / HELD_OUT, fitted, spec.run)
+        write_bytes(staging / FUSION_REPORT, fitted.report.encode("utf-8", "backslashreplace"))
+        write_json(staging / FUSION_RESULTS, asdict(fitted.results))
+        _write_weights(staging / FUSION, fitted, spec)
 
-    files = {name: Path(path) for name, path in editable_files(run, options, has_recordings=True).items()}
-    existing = {name: path for name, path in files.items() if path.is_file()}
-    scan = scan_dataset(
-        as_path(options.labels),
-        options.kind,
-        options.columns,
-        options.classes,
-        regions=files["regions"] if "regions" in existing and read_regions(files["regions"]) else None,
-        sheet=existing.get("sheet"),
-        videos=options.videos,
-        codings=files["codings"],
-        source=source,
-        more_labels=list(map(as_path, options.more_labels)),
-        whereabouts=source.whereabouts(run, options, as_labeled),
-    )
-    if options.window and not scan.recordings:
-        raise UserError("--window applies to recordings, but these videos are read as clips. Pass `--reset window`.")
-
-    # If there is a held-out set, the folds only serve to find doubtful labels.
-    has_held_out_set = any(video.subsets[0] in ("test", "validation") for video in scan.videos)
-    settings: dict[str, Any] = {
-        "cross_validation": options.folds or (2 if has_held_out_set else 3),
-        "min_frames": 2,
-        "num_shards": 1,
-    }
-    if scan.recordings:
-        # Corrupt frames are found while the features are extracted, which saves decoding every recording twice.
-        settings |= {"window": options.window or scan.dataset.window, "probe": "headers"}
-    settings |= editable_files(run, options, bool(scan.recordings)) | options.dataset
-    return parsed(FitDataset, scan.dataset.model_dump() | settings, f"{RunLayout(run).config()}: dataset")
+        # The cache may be a link to another disk, so the files are copied. They get their names in reverse order, once
+        # all copies exist: first the table, which a spreadsheet may keep open, and last the weights.
+        with ExitStack() as stack:
+            for file in reversed(_RESULT_FILES):
+                shutil.copyfile(staging / file, stack.enter_context(atomic_path(spec.run / file)))
+            check_not_in_use(spec.run / HELD_OUT)
+            save_inputs(spec, options)
 
 
-def make_spec(run: Path, options: FitOptions, dataset: FitDataset, source: LabelSource, num_cores: int) -> FitSpec:
-    """Check and split the videos, and identify each by its content. The spec has no encoders yet.
+def stale_export_warning(run: Path) -> str:
+    """Return a line for each export of a run that does not hold its current model, or an empty string."""
+    folders = {(run / "export").resolve()}
+    log = RunLayout(run).export_log()
+    if log.is_file():
+        stored = os.fsdecode(log.read_bytes()).splitlines()
+        folders.update(Path(folder).resolve() for folder in map(run_path_resolver(run), stored))
 
-    The manifest is written to a new folder, so that the folds never depend on an earlier fit and a failed fit does not
-    affect processes that are reading the previous manifest.
-
-    Args:
-        run: The absolute path of the run.
-        options: The options of this fit.
-        dataset: The result of ``infer_dataset``.
-        source: Supplies the labels.
-        num_cores: The number of processes that probe videos.
-    """
-    # The data checks are slow to import, and opening a run seldom needs them.
-    from flowdistill.fitting.labels.manifest import DATASET_NAME, build_inventory
-
-    # At 270 pixels, the tightest zoom still matches the resolution of the motion encoder. Backbones need more.
-    short_side = options.short_side or (270 if dataset.window else 360)
-
-    layout = RunLayout(run)
-    spec = FitSpec(
-        run=run,
-        dataset=dataset,
-        manifest=layout.manifests() / secrets.token_hex(4),
-        # The labels are hashed before they are read, so that an edit during the fit marks the model as outdated.
-        labels_digest=_labels_digest(dataset, source),
-        frame_format=FrameFormat(short_side=short_side, fps=30, jpeg_quality=100),
-        class_weights=options.class_weights,
-    )
-    try:
-        build_inventory(dataset, spec.manifest, layout.probes(), num_cores, source)
-    except UserError as error:
-        error.args = (str(error).replace(f"datasets.{DATASET_NAME}.", "dataset."),)
-        raise
-
-    footage: dict[str, Footage] = {}
-    if dataset.window:
-        for id, recording in listed_recordings(spec.manifest).items():
-            footage[id] = observed_footage(recording.observation, recording.seconds - recording.start)
-        return spec.model_copy(update={"footage": footage})
-
-    entries = read_shard_list(spec.video_list)
-    footage = {entry["id"]: clip_footage(entry) for entry in entries}
-    accepted = [entry["id"] for entry in entries if entry["is_accepted"]]
-    return spec.model_copy(update={"footage": footage, "accepted_suggestions": accepted})
+    lines = []
+    for folder in sorted(folders):
+        if (folder / FUSION).is_file() and file_digest(folder / FUSION) != file_digest(run / FUSION):
+            command = shell_command(["flowdistill", "export", str(run), "-o", relative_path(folder, Path.cwd())])
+            lines.append(f"Warning: an export holds a different model. Update it with `{command}`.")
+    return "\n".join(lines)
 
 
-def current_encoders(run: Path) -> dict[str, EncoderRecord]:
-    """Return the encoders of a run's current model, which after a restore may differ from those of the latest fit."""
-    if not (run / FUSION).is_file():
-        return {}
-    return {name: EncoderRecord(**record) for name, record in read_metadata(run / FUSION)["config"]["encoders"].items()}
-
-
-def _inside(run: Path, options: FitOptions, spec: FitSpec) -> FitSpec:
-    """Point a cached spec at the files of this run. The cache never decides where a command writes."""
-    dataset = spec.dataset.model_copy(update=editable_files(run, options, bool(spec.window)))
-    manifest = RunLayout(run).manifests() / spec.manifest.name
-    return spec.model_copy(update={"run": run, "manifest": manifest, "dataset": dataset})
-
-
-def _rebuild_state(run: Path, options: FitOptions, source: LabelSource) -> RunState:
-    """Read the labels and videos again, and keep what the cached state says about the latest fit."""
-    spec = make_spec(run, options, infer_dataset(run, options, source, as_labeled=True), source, cpu.cores())
-    state = RunState.read(run)
-    if state is None:
-        return RunState(spec=spec)
-    kept = {name: getattr(state.spec, name) for name in ("encoders", "rejected", "labels_digest")}
-    return state.model_copy(update={"spec": spec.model_copy(update=kept)})
-
-
-def open_run(folder: str | Path, source: LabelSource) -> FitSpec:
+def open_run(folder: str | Path) -> FitSpec:
     """Describe the videos, labels and features of a run as of its latest ``fit``.
 
-    If the run has been moved or its cache deleted, the labels are read again. No features are computed.
-
     Raises:
-        UserError: If the folder is not a run, or if its labels are needed and cannot be read.
+        UserError: If the folder is not a run, or if its cache has been deleted.
     """
-    run = Path(absolute_path(folder))
-    options = read_options(run)
-    if options is None:
+    run = Path(folder).expanduser().resolve()
+    if run_layout(run) is None:
         raise UserError(f"{folder} is not an output folder of `fit`. Run `flowdistill fit VIDEOS -o {folder}` first.")
-    state = RunState.read(run)
-    cached = state and _inside(run, options, state.spec)
-    if state and cached and state.spec.run == run and cached.video_list.is_file():
-        return cached
+    spec = _read_spec(run)
+    manifest = RunLayout(run).manifests() / spec.manifest.name if spec else None
+    if spec is None or manifest is None or not manifest.is_dir():
+        command = shell_command(["flowdistill", "fit", str(folder)])
+        raise UserError(f"The cache of {folder} is missing. Run `{command}`, which builds it again.")
 
-    try:
-        state = _rebuild_state(run, options, source)
-    except UserError:
-        # A run that was copied without its videos can still show its results.
-        if not cached or not cached.video_list.is_file():
-            raise
-        return cached
-
-    with suppress(UserError), locked(run):
-        state.write()
-    return state.spec
-
-
-def current_dataset(spec: FitSpec, source: LabelSource) -> FitDataset:
-    """Find the label files of a run again, since there may be new ones, or its options may have been edited.
-
-    The window and the folds stay those of the latest fit.
-
-    Raises:
-        UserError: If the labels cannot be read although no video is missing.
-    """
-    options = parse_options(spec.run)
-    dataset = spec.dataset.model_copy(update={"whereabouts": source.whereabouts(spec.run, options, as_labeled=True)})
-    # Finding the files means reading them, which takes seconds in a large study.
-    files = [as_path(file).as_posix() for file in dataset.label_files]
-    is_read_alike = (dataset.columns, dataset.classes) == (options.columns, options.classes)
-    if (
-        files == [options.labels, *options.more_labels]
-        and is_read_alike
-        and all(file in dataset.label_roots and as_path(file).is_file() for file in dataset.more_labels)
-        and all(as_path(folder).is_dir() for folder in dataset.videos)
-        and options.videos in (None, dataset.videos[0])
-    ):
-        return dataset
-
-    try:
-        current = infer_dataset(spec.run, options, source, as_labeled=True)
-    except UserError:
-        # A run that was copied without its videos can still show its results, but not from the original's labels.
-        own_files = [options.labels, *options.more_labels]
-        own_files += map(path_resolver(spec.run), LastFit.read(spec.run).label_files)
-        if are_videos_missing(spec.run) and not any(file not in own_files and as_path(file).exists() for file in files):
-            return dataset
-        raise
-    if bool(current.window) != bool(dataset.window):
-        raise UserError(
-            f"The labels of {spec.run} now describe a different kind of video. Run `flowdistill fit` on it."
-        )
-    return current.model_copy(update={"window": dataset.window, "cross_validation": dataset.cross_validation})
-
-
-def are_videos_missing(run: Path) -> bool:
-    """Return whether any video of the last fit is no longer at its path."""
-    resolve = path_resolver(run)
-    return any(not as_path(resolve(path)).exists() for path in LastFit.read(run).files)
-
-
-def inputs_version(run: Path, dataset: FitDataset) -> list[tuple[str, int, int]]:
-    """List the path, size and modification time of the files that the results of a run depend on.
-
-    These include the files that may have been added to a local folder of labels. The list is quick to compute.
-    """
-    layout = RunLayout(run)
-    paths: list[str | Path | None] = [layout.config(), layout.state(), run / FUSION, dataset.sheet, dataset.regions]
-    paths += dataset.label_files
-    paths += map(path_resolver(run), LastFit.read(run).files) if dataset.window else []
-    labels = as_path(parse_options(run).labels)
-    if not is_remote(labels) and labels.is_dir():
-        paths += [*label_files(labels), *labels.parent.glob("*.[ct]sv")]
-        paths += FileIndex([str(labels)]).files() if dataset.window else []
-    files = [Path(path) for path in paths if path and not is_remote(path) and Path(path).is_file()]
-    return [(str(file), *file_identity(file)) for file in files]
-
-
-def is_up_to_date(run: Path, source: LabelSource, dataset: FitDataset | None = None) -> bool:
-    """Return whether a run's current model was trained on the current labels.
-
-    Args:
-        run: The absolute path of the run.
-        source: Supplies the labels.
-        dataset: The result of ``current_dataset``, if the caller has it.
-    """
-    state = RunState.read(run)
-    if state is None or not (run / FUSION).is_file():
-        return False
-    dataset = dataset or current_dataset(state.spec, source)
-    has_same_labels = state.spec.labels_digest == _labels_digest(dataset, source)
-    return has_same_labels and state.model == file_digest(run / FUSION)
+    # The run may have been moved or copied, so the cache never decides where a command reads or writes.
+    resolve = run_path_resolver(run)
+    footage = {}
+    for id, video in spec.footage.items():
+        footage[id] = video.model_copy(update={"file": resolve(stored_path(video.file, spec.run))})
+    return spec.model_copy(update={"run": run, "manifest": manifest, "footage": footage})
 
 
 def unused_files(spec: FitSpec) -> list[Path]:
-    """List the cached features that neither the latest fit nor the current model needs."""
+    """List the cached features that the latest fit does not need."""
     if not spec.encoders:
         raise UserError(f"Cannot determine which cached features {spec.run} needs. Run `flowdistill fit` on it first.")
     keys: set[str] = set()
-    for encoder in (*spec.encoders.values(), *current_encoders(spec.run).values()):
+    for encoder in spec.encoders.values():
         keys.update(FeatureRequest(footage=footage, encoder=encoder).key for footage in spec.footage.values())
 
     # The features of a recording span additional files, named KEY-0, KEY-1 and so on.

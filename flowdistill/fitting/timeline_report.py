@@ -3,15 +3,14 @@
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
-from pathlib import Path
 from typing import Any
 
 import numpy as np
 
 from flowdistill.fitting.evaluation import FitEvaluation
-from flowdistill.fitting.extension import Measures
 from flowdistill.fitting.report import page_context
 from flowdistill.inference.timeline_files import render_events
+from flowdistill.runs.spec import FitSpec
 from flowdistill.temporal.segmentation import (
     OVERLAPS,
     Matches,
@@ -23,7 +22,6 @@ from flowdistill.temporal.segmentation import (
 from flowdistill.temporal.timeline import Timeline
 from pipeline_lib.datasets.reserved_labels import BACKGROUND
 from pipeline_lib.metrics.intervals import bootstrap
-from pipeline_lib.report.plotting import svg
 from pipeline_lib.utils.errors import TooFewLabels
 from pipeline_lib.utils.text import load_template
 
@@ -183,37 +181,26 @@ def summarize(comparisons: Sequence[HeldOutSpan], changed_pixels: Sequence[HeldO
     )
 
 
-def timelines_report(
-    results: FitEvaluation, comparisons: Sequence[HeldOutSpan], study: Measures, manifest: Path
-) -> str:
+def timelines_report(results: FitEvaluation, comparisons: Sequence[HeldOutSpan], spec: FitSpec) -> str:
     """Render the report as a self-contained HTML page.
 
     Args:
         results: The evaluation of the fit.
         comparisons: The held-out spans.
-        study: The labels and predictions of all recordings, with their agreement.
-        manifest: The folder with the data checks.
+        spec: Names the run and its data checks.
     """
     comparisons = [one for one in comparisons if one.is_scored.any()]
     scores = [one.match(0.5).f1 for one in comparisons]
     order = np.argsort(scores, kind="stable").tolist()
     shown = {order[len(order) // 2]: "Median", order[-1]: "Best", order[0]: "Worst"}
-    ethograms = {}
+    plots = {}
     for index in sorted(shown, key=order.index):
         one = comparisons[index]
         rank = f"{shown[index]}: " if len(order) > 1 else ""
-        ethograms[f"{rank}{one.id}, F1@0.5 {100 * scores[index]:.1f}"] = render_events(one.predicted, one.truth)
+        plots[f"{rank}{one.id}, F1@0.5 {100 * scores[index]:.1f}"] = render_events(one.predicted, one.truth)
 
-    agreement = study.agreement()
-    plot = None
-    if agreement["bias"].notna().any():
-        plot = svg(study.agreement_plot(), "agreement", "Bout counts, durations and latencies against hand coding")
     return load_template(__package__, DATA_FILES).render(
-        **page_context(results, manifest),
-        ethograms=ethograms,
-        agreement=agreement.to_dict("records"),
-        warnings=study.warnings(),
-        methods=study.methods(),
+        **page_context(results, spec),
+        plots=plots,
         tolerance=POINT_TOLERANCE_SECONDS if comparisons[0].point_classes else None,
-        plot=plot,
     )

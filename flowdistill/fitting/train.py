@@ -1,41 +1,66 @@
-"""Choose the encoders of a fit, and train a model on their stored features."""
+"""Describe what a fit trains on, and train a model on the stored features."""
 
 import logging
-import tempfile
-from collections.abc import Callable
-from contextlib import suppress
-from dataclasses import asdict
-from functools import cache, partial
+import secrets
 from pathlib import Path
 
 from flowdistill.encoders.backbones import backbone_plugins, fetch_backbone, is_experiment, pin_backbone
 from flowdistill.encoders.base import encoder_record, limited_threads
+from flowdistill.encoders.store import clip_footage, recording_footage
 from flowdistill.fitting.assemble import Fitted
-from flowdistill.fitting.extension import Extension
-from flowdistill.fitting.history import add_model, saved_models
-from flowdistill.fitting.report import evaluations
-from flowdistill.fitting.run_folder import RunState
+from flowdistill.fitting.labels.manifest import build_manifest, listed_recordings
+from flowdistill.fitting.labels.reading import DATASET_NAME, Labels
 from flowdistill.inference.encoder_plugins import load_encoder_plugins
-from flowdistill.runs.layout import FUSION, FUSION_PREDICTIONS, FUSION_REPORT, FUSION_RESULTS
+from flowdistill.runs.layout import RunLayout
 from flowdistill.runs.options import FitOptions
 from flowdistill.runs.spec import BACKBONE_ALIASES, FitSpec, encoder_names
-from pipeline_lib.artifacts.atomic import write_bytes, write_json
-from pipeline_lib.artifacts.checksums import CorruptFileError, digest, file_digest
-from pipeline_lib.artifacts.fingerprint import code_identity
-from pipeline_lib.artifacts.layout import SUMMARY
-from pipeline_lib.artifacts.manifest_summary import read_summary
-from pipeline_lib.artifacts.provenance import check_companion, companion_digests, distribution_versions, make_record
-from pipeline_lib.artifacts.tables import write_table
+from pipeline_lib.config.data import FrameFormat
 from pipeline_lib.config.registry import PLUGINS
-from pipeline_lib.models.io import save_weights
-from pipeline_lib.utils.errors import TooFewLabels, UserError, nearest
+from pipeline_lib.utils.errors import UserError, nearest
 from pipeline_lib.utils.gpu import usable_gpus
-from pipeline_lib.utils.paths import stored_path
+from pipeline_lib.video.content import read_shard_list
 
 logger = logging.getLogger(__name__)
 
-STAGE = "fuse"
-"""The name of this stage in ``stages.lock`` and in the provenance of a model."""
+
+def make_spec(run: Path, options: FitOptions, labels: Labels, num_cores: int) -> FitSpec:
+    """Check and split the videos, and identify each by its content. The spec has no encoders yet.
+
+    The manifest is written to a new folder, so that the folds never depend on an earlier fit, and a failed fit leaves
+    the previous manifest intact.
+
+    Args:
+        run: The path of the run, as the user gave it.
+        options: The options of this fit.
+        labels: The labeled videos.
+        num_cores: The number of processes that probe videos.
+    """
+    layout = RunLayout(run.resolve())
+    # At 270 pixels, the tightest zoom still matches the resolution of the motion encoder. Backbones need more.
+    short_side = options.short_side or (270 if labels.recordings else 360)
+    spec = FitSpec(
+        run=layout.run,
+        name=str(run),
+        dataset=labels.dataset,
+        # If there is a held-out set, the folds are not reported, so two of them are enough.
+        num_folds=options.folds or (2 if labels.has_held_out_set else 3),
+        window=labels.window,
+        manifest=layout.manifests() / secrets.token_hex(4),
+        frame_format=FrameFormat(short_side=short_side, fps=30, jpeg_quality=100),
+        class_weights=options.class_weights,
+    )
+    try:
+        build_manifest(labels, spec.num_folds, spec.manifest, layout.probes(), num_cores)
+    except UserError as error:
+        error.args = (str(error).replace(f"datasets.{DATASET_NAME}.", "dataset."),)
+        raise
+
+    if labels.recordings:
+        recordings = listed_recordings(spec.manifest)
+        footage = {id: recording_footage(one.file, seconds=one.duration) for id, one in recordings.items()}
+    else:
+        footage = {entry["id"]: clip_footage(entry) for entry in read_shard_list(spec.video_list)}
+    return spec.model_copy(update={"footage": footage})
 
 
 def _plugin_encoders(options: FitOptions) -> list[str]:
@@ -84,94 +109,19 @@ def with_encoders(spec: FitSpec, options: FitOptions, download: bool = True) -> 
     return spec.model_copy(update={"encoders": records})
 
 
-@cache
-def _loaded_code(modules: tuple[str, ...]) -> str:
-    # Files that are edited later do not change the code that this process runs.
-    return digest(code_identity(STAGE, [__name__, *modules]))
-
-
-def training_key(spec: FitSpec, extension: Extension) -> str:
-    """Hash everything that training depends on: the code, the spec and the contents of the manifest."""
-    summary = read_summary(spec.manifest / SUMMARY)
-    # The path of the regions file changes when the options are stored. `labels_digest` already covers its contents.
-    values = spec.model_dump(mode="json", exclude={"manifest": True, "dataset": {"regions"}})
-    return digest([_loaded_code(extension.measure_modules), values, summary.digest, summary.findings])
-
-
-def _previous_model(spec: FitSpec, extension: Extension) -> Path | None:
-    """Return the model of the latest fit if that fit had the same spec and its files are intact."""
-    state = RunState.read(spec.run)
-    if state is None or state.training_key != training_key(spec, extension):
-        return None
-    for weights in reversed(saved_models(spec.run).values()):
-        if file_digest(weights) == state.model and weights.with_name(FUSION_REPORT).is_file():
-            with suppress(OSError, CorruptFileError):
-                for path in map(weights.with_name, (FUSION_RESULTS, FUSION_PREDICTIONS)):
-                    check_companion(weights, path, path.read_bytes())
-                return weights
-    return None
-
-
-def _save(spec: FitSpec, fitted: Fitted, extension: Extension, folder: Path) -> Path:
-    """Write a model with its results, predictions and report. Its metadata lists the footage that it was given."""
-    write_json(folder / FUSION_RESULTS, asdict(fitted.results))
-    table = fitted.predictions
-    videos = [stored_path(video, spec.run) for video in table["video"].to_pylist()]
-    write_table(folder / FUSION_PREDICTIONS, table.set_column(table.column_names.index("video"), "video", [videos]))
-    write_bytes(folder / FUSION_REPORT, fitted.report.encode())
-
-    parameters = {"folds": spec.num_folds, "window": spec.window, "class_weights": spec.class_weights}
-    inputs = {name: record.key for name, record in spec.encoders.items()}
-    footage_keys = [footage.key for id, footage in spec.footage.items() if id not in spec.rejected]
-    inputs["footage"] = digest(footage_keys)
-    modules = [__name__, *extension.measure_modules]
-    provenance = make_record(STAGE, modules, parameters, inputs, distribution_versions(["lightgbm", "numpy", "scipy"]))
-    provenance |= companion_digests([folder / FUSION_RESULTS, folder / FUSION_PREDICTIONS])
-
-    metadata = {"config": fitted.config.model_dump(mode="json"), "evaluations": evaluations(fitted.results)}
-    save_weights(folder / FUSION, fitted.tensors, metadata | {"footage": footage_keys, "provenance": provenance})
-    return folder / FUSION
-
-
-def train(spec: FitSpec, extension: Extension, reuse: bool = True) -> Path:
-    """Fit and evaluate a model on the stored features, and add it to the history of the run.
-
-    Args:
-        spec: The labeled videos and the encoders. All their features must be in the store.
-        extension: Evaluates the measures of recordings.
-        reuse: Whether to return the model of the latest fit if nothing has changed since.
-
-    Returns:
-        The model's file in ``RUN/models/``. It is not the current model yet.
+def train(spec: FitSpec) -> Fitted:
+    """Fit and evaluate a model. The features of all videos in ``spec`` must be in the store.
 
     Raises:
         TooFewLabels: If no model can be both trained and evaluated.
     """
-    if reuse:
-        weights = _previous_model(spec, extension)
-        if weights:
-            return weights
-
-    classes = read_summary(spec.manifest / SUMMARY).classes
-    if len(classes) < 2 and spec.window:
-        raise TooFewLabels("The recordings have no events. Code a few bouts of each class, and the time between them.")
-    if len(classes) < 2:
-        labeled = f"only one class ({classes[0]})" if classes else "no labels"
-        raise TooFewLabels(f"The clips have {labeled}. Label a few clips from each of at least two classes.")
-
     # Only clips need scikit-learn, which takes over a second to import.
     if spec.window:
-        from flowdistill.fitting.recordings.timelines import fit_timelines
-
-        fit_model: Callable[[FitSpec], Fitted] = partial(fit_timelines, extension=extension)
+        from flowdistill.fitting.recordings.timelines import fit_timelines as fit_model
     else:
-        from flowdistill.fitting.clips import fit_clips
-
-        fit_model = fit_clips
+        from flowdistill.fitting.clips import fit_clips as fit_model
 
     logger.info("Training and cross-validating the model")
     # The number of threads affects rounding, and the model should not depend on --cores.
     with limited_threads(1):
-        fitted = fit_model(spec)
-    with tempfile.TemporaryDirectory(dir=spec.layout.root) as folder:
-        return add_model(spec.run, _save(spec, fitted, extension, Path(folder)))
+        return fit_model(spec)

@@ -3,17 +3,20 @@
 from dataclasses import dataclass
 from pathlib import Path
 
+from pipeline_lib.utils.errors import UserError
+
 EXCLUDE_FROM_FINGERPRINT = True
 
 HEADER = "# flowdistill fit "
 """The start of a run's ``config.yaml``, which marks a folder as an output of ``fit``."""
 VIDEO_LIST = "videos.json"
-EVENTS = "events.parquet"
+RECORDINGS = "recordings.json"
 FUSION = "model.safetensors"
 FUSION_RESULTS = "results.json"
 FUSION_REPORT = "report.html"
-FUSION_PREDICTIONS = "predictions.parquet"
-FOLDERS = ("cache", "codings", "export", "models", "review", ".*.part", ".flowdistill")
+DATAFRAME_PREFIX = ".dataframe-"
+"""The start of the name of the table in which a run keeps labels that were given as a DataFrame."""
+FOLDERS = ("cache", "export", ".*.part", ".flowdistill")
 """The patterns of the folders in a run that commands write to. A link in one of them needs the user's approval."""
 
 
@@ -32,41 +35,13 @@ class RunLayout:
         """Return the file that stores the options."""
         return self.run / "config.yaml"
 
-    def codings(self) -> Path:
-        """Return the folder with the labels that were made in ``review``."""
-        return self.run / "codings"
-
-    def regions(self) -> Path:
-        """Return the default file of regions."""
-        return self.run / "regions.csv"
-
-    def sheet(self) -> Path:
-        """Return the default study sheet."""
-        return self.run / "sheet.csv"
-
-    def last_fit(self) -> Path:
-        """Return the file that records where the run and its videos were at the last fit."""
-        return self.run / ".last_fit.json"
-
     def export_log(self) -> Path:
         """Return the file that lists the folders which a model was exported to, one per line."""
         return self.run / ".export_folders"
 
-    def state(self) -> Path:
+    def spec(self) -> Path:
         """Return the file with the spec of the latest fit."""
-        return self.root / "state.json"
-
-    def status(self) -> Path:
-        """Return the file with the progress of the latest fit."""
-        return self.root / "status.json"
-
-    def shown_checks(self) -> Path:
-        """Return the file with the data checks that the user has already seen."""
-        return self.root / "checks.txt"
-
-    def staged_regions(self) -> Path:
-        """Return the file that holds new regions until the fit has succeeded."""
-        return self.root / "regions.csv"
+        return self.root / "spec.json"
 
     def manifests(self) -> Path:
         """Return the folder that holds one manifest per fit."""
@@ -75,10 +50,6 @@ class RunLayout:
     def probes(self) -> Path:
         """Return the cache of video probes."""
         return self.root / "probes.jsonl"
-
-    def cluster_jobs(self) -> Path:
-        """Return the working folder of ``fit --profile``."""
-        return self.root / "jobs"
 
     def traced_encoders(self) -> Path:
         """Return the folder in which exports keep the ONNX graphs of the frozen encoders."""
@@ -98,3 +69,16 @@ def is_run(path: Path) -> bool:
     config = RunLayout(path).config()
     # Editors on Windows may add a byte order mark.
     return config.is_file() and config.read_text("utf-8-sig", "replace").startswith(HEADER)
+
+
+def refuse_review_folder(folder: Path) -> None:
+    """Raise ``UserError`` if a folder holds work from the former command ``review``, which a fit would ignore."""
+    files = list(folder.glob("codings/**/*.json"))
+    if is_run(folder):
+        files += [folder / name for name in ("edits.csv", "regions.csv", "sheet.csv") if (folder / name).is_file()]
+    if files:
+        raise UserError(
+            f"{folder} is left untouched because it holds work from the removed command `review`, such as {files[0]}: "
+            "export its labels with `flowdistill review RUN -o labels.csv` at commit bea3219f, and fit them in a new "
+            "folder."
+        )

@@ -3,14 +3,12 @@
 from pathlib import Path
 from typing import Any
 
-from flowdistill.runs.dataset import FitDataset
-from flowdistill.runs.layout import FUSION, VIDEO_LIST, RunLayout, is_run
+from flowdistill.runs.layout import FUSION, VIDEO_LIST, RunLayout, is_run, refuse_review_folder
 from flowdistill.runs.trust import check_links
-from flowdistill.temporal.agreement_scores import Agreement
 from pipeline_lib.artifacts.checksums import digest
 from pipeline_lib.artifacts.provenance import read_metadata
 from pipeline_lib.config.base import Section
-from pipeline_lib.config.data import FrameFormat
+from pipeline_lib.config.data import DatasetConfig, FrameFormat
 from pipeline_lib.config.model_options import DEFAULT_BACKBONE
 from pipeline_lib.utils.caches import PACKAGE
 from pipeline_lib.utils.errors import UserError
@@ -41,10 +39,11 @@ def run_layout(run: Path) -> RunLayout | None:
     Every command opens a run through this function, which makes sure that no link can redirect a write.
 
     Raises:
-        UserError: If the run contains a link that the user has not approved.
+        UserError: If the run contains a link that the user has not approved, or labels from ``review``.
     """
     if not is_run(run):
         return None
+    refuse_review_folder(run)
     check_links(run)
     return RunLayout(run.absolute())
 
@@ -149,15 +148,13 @@ class EncoderRecord(Section):
 class Footage(Section):
     """The pixels of one clip or recording, identified by content instead of by path."""
 
-    contents: tuple[str, ...]
-    """The SHA-256 of each file, in playing order."""
-    box: tuple[int, int, int, int] | None = None
-    """The left edge, top edge, width and height of the region. None is the whole frame."""
+    content: str
+    """The SHA-256 of the file."""
     start: float = 0.0
     end: float | None = None
 
-    files: tuple[str, ...]
-    """Where the files are now. They are checked against ``contents`` when they are decoded."""
+    file: str
+    """Where the file is now. It is checked against ``content`` when it is decoded."""
     seconds: float = 0.0
     """The duration of a recording, for the progress bar."""
     probe: dict[str, Any] = {}
@@ -166,7 +163,7 @@ class Footage(Section):
     @property
     def key(self) -> str:
         """The digest of all fields, except for the location and the values that follow from the content."""
-        return digest(self.model_dump(mode="json", exclude={"files", "seconds", "probe"}))
+        return digest(self.model_dump(mode="json", exclude={"file", "seconds", "probe"}))
 
 
 class FeatureRequest(Section):
@@ -185,18 +182,21 @@ class FeatureRequest(Section):
 
 
 class FitSpec(Section):
-    """Everything that one fit trains on. Each call of ``fit`` derives it from the sources of the run."""
+    """Everything that one fit trains on. Each call of ``fit`` derives it from the options and the labels."""
 
     run: Path
     """The absolute path of the run."""
-    dataset: FitDataset
+    name: str = "RUN"
+    """The path of the run as the user gave it, for the commands that the report suggests."""
+    dataset: DatasetConfig
     """Where the labels and videos are, and how they are read."""
+    num_folds: int
+    """The number K of cross-validation folds. The manifest has K + 2 splits: the ``folds``, the ``validation_split``
+    and the ``final_split``."""
+    window: float | None = None
+    """The seconds per window of a recording, or None for clips."""
     manifest: Path
     """The folder of the manifest, which holds the labels, groups and folds."""
-    accepted_suggestions: list[str] = []
-    """The ids of the clips whose labels are suggestions that the user accepted in ``review``."""
-    labels_digest: str = ""
-    """The digest of the label files, the edits, the regions and the sheet."""
     footage: dict[str, Footage] = {}
     """The videos that passed the data checks, by their id in the manifest."""
     rejected: dict[str, str] = {}
@@ -218,19 +218,9 @@ class FitSpec(Section):
         return self.manifest / VIDEO_LIST
 
     @property
-    def window(self) -> float | None:
-        """The seconds per window of a recording, or None for clips."""
-        return self.dataset.window
-
-    @property
     def encoder_options(self) -> EncoderOptions:
         """The settings that the encoders are built with."""
         return EncoderOptions(backbone=self.backbone, int8=self.int8, window=self.window)
-
-    @property
-    def num_folds(self) -> int:
-        """The number of cross-validation folds."""
-        return self.dataset.cross_validation or 0
 
     @property
     def folds(self) -> list[int]:
@@ -267,12 +257,8 @@ class FusedConfig(Section):
     """The median frame rate of the training videos, after resampling."""
     point_classes: tuple[str, ...] = ()
     """The classes whose events have no duration."""
-    agreement: tuple[Agreement, ...] = ()
-    """How well the held-out bout count, duration and latency of each class of events agree with hand coding."""
-    colors: tuple[str, ...] = ()
-    """The color that each class of events has in ``flowdistill review``."""
     aspect_ratios: tuple[float, ...] = ()
-    """The distinct ratios of width to height among the training videos or regions."""
+    """The distinct ratios of width to height among the training videos."""
     training_clips: dict[str, tuple[float, float, float]] = {}
     """For a clip classifier, the result of ``pipeline_lib.loading.training_clips.summarize_clips``."""
     finds_events: bool = False

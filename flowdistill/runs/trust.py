@@ -1,8 +1,8 @@
 """Decide how far a run may reach beyond its own folder (docs/sharing.md).
 
-A run may have come from anybody, so its contents are only data. Three things in a run can have effects outside it: a
-plug-in, a sheet or regions file that ``review`` edits in place, and a link in a folder that commands write to. Each
-needs a permission. Permissions are stored in the user's home folder, so they never travel with a run.
+A run may have come from anybody, so its contents are only data. Two things in a run can have effects outside it: a
+plug-in, and a link in a folder that commands write to. Each needs a permission. Permissions are stored in the user's
+home folder, so they never travel with a run.
 """
 
 import os
@@ -95,27 +95,6 @@ def check_links(folder: Path, names: Iterable[str] = FOLDERS) -> None:
 def trust_link(link: Path) -> None:
     """Allow commands to write through a link from ``untrusted_links``, as long as it keeps its target."""
     _grant("link", link, _real(link))
-
-
-def _written_file(path: str | Path) -> Path:
-    """Return the file that an atomic write to ``path`` replaces. If ``path`` is a link, that is the link itself."""
-    return _real(Path(path).parent) / Path(path).name
-
-
-def may_edit(run: Path, path: str | Path) -> bool:
-    """Return whether a file lies inside a run, or else was named or approved for that run."""
-    return _written_file(path).is_relative_to(_real(run)) or _is_granted("edit", _real(run), _written_file(path))
-
-
-def check_editable(run: Path, path: str | Path) -> None:
-    """Raise ``UserError`` unless the run ``may_edit`` a file."""
-    if not may_edit(run, path):
-        _refuse(f"This would change {path}, which is outside the run and was not named for it on this machine.", run)
-
-
-def trust_file(run: Path, path: str | Path) -> None:
-    """Allow a run to edit a file outside its folder."""
-    _grant("edit", _real(run), _written_file(path))
 
 
 def plugin_code(source: str) -> list[Path]:

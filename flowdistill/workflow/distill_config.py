@@ -12,8 +12,7 @@ from flowdistill.runs.distill_folder import DATASET, TARGET, DistillFolder
 from pipeline_lib.artifacts.atomic import write_bytes
 from pipeline_lib.config.relative_paths import RELATIVE_PATHS, absolute_paths, convert_paths, remember_location
 from pipeline_lib.utils.errors import UserError
-from pipeline_lib.utils.paths import absolute_path, stored_path
-from pipeline_lib.utils.storage import is_remote
+from pipeline_lib.utils.paths import canonical_path, stored_path
 
 _TEMPLATE = f"""\
 # The settings of `flowdistill distill` (docs/distill.md). After an edit, run `flowdistill distill FOLDER`, or pass this
@@ -67,7 +66,7 @@ def updated_config(
     dataset = document["datasets"][DATASET]
     if source is not None:
         _check_source(source, folder.path)
-        _set_source(dataset, Path(_canonical(source)))
+        _set_source(dataset, Path(canonical_path(source)))
     if video_folder is not None:
         if dataset.get("format") == "folder":
             raise UserError(
@@ -81,7 +80,7 @@ def updated_config(
         _merge(document, values)
     document["output"] = str(folder.layout.root)
     document[RELATIVE_PATHS] = True
-    convert_paths(document, _canonical)
+    convert_paths(document, canonical_path)
     return _dump(document)
 
 
@@ -102,14 +101,6 @@ def _dump(document: CommentedMap) -> str:
     text = io.StringIO()
     yaml.dump(document, text)
     return text.getvalue()
-
-
-def _canonical(path: str | Path) -> str:
-    """Make a path absolute, and resolve its folder. A link to a file or to videos is kept, as it may be copied too."""
-    if is_remote(path):
-        return str(path)
-    absolute = Path(absolute_path(path))
-    return str(absolute.parent.resolve() / absolute.name)
 
 
 def _merge(target: dict[str, Any], changes: Mapping[str, Any]) -> None:

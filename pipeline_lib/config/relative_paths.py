@@ -72,6 +72,25 @@ def remember_location(file: Path) -> None:
         write_bytes(_location_record(file), str(folder).encode("utf-8", "surrogateescape"))
 
 
+def path_resolver(file: Path, stored: Iterable[str]) -> Callable[[str], str]:
+    """Return a function that makes paths absolute which were stored relative to the folder of a configuration file.
+
+    Args:
+        file: The configuration file, which may have been moved with its project or only with its own folder.
+        stored: The paths in the file, which show which of the two has happened.
+
+    Raises:
+        UserError: If the file has been moved so that a path could mean either of two files.
+    """
+    folder = file.parent.resolve()
+    former = former_folder(file)
+    try:
+        base = base_folder(folder, former, stored)
+    except AmbiguousMoveError as error:
+        raise UserError(f"{error} Replace the relative paths in {file} by the absolute ones that you mean.") from None
+    return resolver(folder, former, base)
+
+
 def absolute_paths(file: Path) -> dict[str, str]:
     """Map each path in a file with ``relative_paths: true`` to its absolute form. For other files, return nothing.
 
@@ -82,14 +101,8 @@ def absolute_paths(file: Path) -> dict[str, str]:
     if values.get(RELATIVE_PATHS) is not True:
         return {}
 
-    folder = file.parent.resolve()
-    former = former_folder(file)
-    stored = [container[index] for container, index in _path_entries(values, folder)]
-    try:
-        base = base_folder(folder, former, stored)
-    except AmbiguousMoveError as error:
-        raise UserError(f"{error} Replace the relative paths in {file} by the absolute ones that you mean.") from None
-    resolve = resolver(folder, former, base)
+    stored = [container[index] for container, index in _path_entries(values, file.parent.resolve())]
+    resolve = path_resolver(file, stored)
     return {path: resolve(path) for path in stored}
 
 

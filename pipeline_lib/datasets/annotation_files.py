@@ -175,45 +175,42 @@ def _numbered_cells(path: Path) -> Iterator[tuple[int, list[str]]]:
             yield line, [match["path"], "|".join(map(str, numbers))]
 
 
-def read_cells(path: Path, num_skipped: int = 0) -> Iterator[tuple[int, list[str]]]:
-    """Yield ``(line number, stripped cells)`` after ``num_skipped`` lines, split at commas, semicolons or tabs."""
-    if not num_skipped and is_numbered_list(path):
+def read_cells(path: Path) -> Iterator[tuple[int, list[str]]]:
+    """Yield ``(line number, stripped cells)`` for each row, split at commas, semicolons or tabs."""
+    if is_numbered_list(path):
         yield from _numbered_cells(path)
         return
     try:
-        lines = itertools.islice(csv_lines(path), num_skipped, None)
+        lines = csv_lines(path)
         first = next(lines, "")
         # Spreadsheets use semicolons in many locales.
         delimiter = max(",;\t", key=first.count)
         reader = csv.reader(itertools.chain([first], lines), delimiter=delimiter, skipinitialspace=True)
         for cells in reader:
-            yield num_skipped + reader.line_num, list(map(str.strip, cells))
+            yield reader.line_num, list(map(str.strip, cells))
     except (csv.Error, OSError) as error:
         raise UserError(f"{path} is not a readable CSV ({error}); {DOCUMENT} shows the format.") from error
 
 
-def read_header(path: Path, num_skipped: int = 0) -> list[str]:
+def read_header(path: Path) -> list[str]:
     """Return the names of a CSV's columns, in their original case."""
-    _, header = next(read_cells(path, num_skipped))
+    _, header = next(read_cells(path))
     return header
 
 
-def csv_rows(
-    path: Path, columns: Sequence[str] = (), num_skipped: int = 0, problems: list[str] | None = None
-) -> Iterator[CsvRow]:
+def csv_rows(path: Path, columns: Sequence[str] = (), problems: list[str] | None = None) -> Iterator[CsvRow]:
     """Yield the non-empty rows of a CSV, with lowercase column names.
 
     Args:
         path: The file.
         columns: Required columns.
-        num_skipped: Number of lines before the header.
         problems: A list to which the caller may add its own messages about rows while it iterates.
 
     Raises:
         UserError: If a column is missing or, after the last row, for ``problems`` and all rows with too many cells.
     """
     problems = [] if problems is None else problems
-    header = [name.lower() for name in read_header(path, num_skipped)]
+    header = [name.lower() for name in read_header(path)]
     missing = [column for column in columns if column not in header]
     if missing:
         raise UserError(
@@ -222,7 +219,7 @@ def csv_rows(
         )
 
     empty_row = dict.fromkeys(header, "")
-    for line, cells in itertools.islice(read_cells(path, num_skipped), 1, None):
+    for line, cells in itertools.islice(read_cells(path), 1, None):
         if any(cells[len(header) :]):
             problems.append(
                 f"{path}:{line}: more cells than columns, from {cells[len(header)]!r:.200} on. A name with the "
@@ -234,23 +231,20 @@ def csv_rows(
     raise_bad_rows(problems)
 
 
-def parse_rows(
-    path: Path, columns: Sequence[str], parse: Callable[[CsvRow], Parsed], num_skipped: int = 0
-) -> list[Parsed]:
+def parse_rows(path: Path, columns: Sequence[str], parse: Callable[[CsvRow], Parsed]) -> list[Parsed]:
     """Parse each non-empty row of a CSV.
 
     Args:
         path: The file.
         columns: Required columns, in lowercase.
         parse: Converts a row, or raises ``UserError``.
-        num_skipped: Number of lines before the header.
 
     Raises:
         UserError: Once, for all rows that fail.
     """
     parsed = []
     problems: list[str] = []
-    for row in csv_rows(path, columns, num_skipped, problems):
+    for row in csv_rows(path, columns, problems):
         try:
             parsed.append(parse(row))
         except UserError as error:
@@ -311,8 +305,8 @@ def finite(value: Any) -> float:
     return number
 
 
-def read_listing(dataset: DatasetConfig, **options: object) -> Listing:
-    """Read a dataset's annotations with the importer for its ``format``, which also receives any ``options``.
+def read_listing(dataset: DatasetConfig) -> Listing:
+    """Read a dataset's annotations with the importer for its ``format``.
 
     Raises:
         UserError: If the annotations are malformed.
@@ -320,7 +314,7 @@ def read_listing(dataset: DatasetConfig, **options: object) -> Listing:
     format = dataset.format_entry
     read = pkgutil.resolve_name(format.importer or "")
     try:
-        listing: Listing = read(dataset, **options)
+        listing: Listing = read(dataset)
     except UserError as error:
         numbered = list(filter(is_numbered_list, annotation_paths(dataset).values()))
         if not numbered or dataset.format in ("table", "kinetics"):

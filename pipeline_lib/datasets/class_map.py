@@ -1,20 +1,14 @@
-"""Choose and rename the classes of a user's label files (``--classes``)."""
+"""Choose and rename the classes of a user's table of labels (``--classes``)."""
 
 from collections.abc import Collection, Iterable
 
-from pipeline_lib.datasets.reserved_labels import ANNOTATED, BACKGROUND, MARKERS
+from pipeline_lib.datasets.reserved_labels import ANNOTATED, BACKGROUND, UNSCORED
 from pipeline_lib.datasets.schema import LabelNotes
 from pipeline_lib.utils.errors import UserError, first_few
 
 
-def split_marker(label: str) -> tuple[str, str]:
-    """Split a label such as ``unscored:freeze`` into its prefix, which may be empty, and its class."""
-    prefix = next((prefix for prefix in MARKERS if label.startswith(prefix)), "")
-    return prefix, label.removeprefix(prefix)
-
-
 class ClassMap:
-    """Maps the labels, columns or tiers of label files to classes, ignoring case.
+    """Maps the labels or columns of a table to classes, ignoring case.
 
     Args:
         entries: ``NAME`` keeps a name, ``NAME=CLASS`` renames it, ``NAME=`` drops it, and ``*`` keeps all others.
@@ -37,16 +31,15 @@ class ClassMap:
 
     def rename(self, label: str) -> str:
         """Return the class of a label, or "" if it is dropped."""
-        prefix, name = split_marker(label)
-        if prefix:
-            renamed = self.rename(name)
-            return prefix + renamed if renamed else ""
+        if label.startswith(UNSCORED):
+            renamed = self.rename(label.removeprefix(UNSCORED))
+            return UNSCORED + renamed if renamed else ""
         is_kept = self.keeps_others or label in (ANNOTATED, BACKGROUND)
         return self._classes.get(label.casefold(), label if is_kept else "")
 
     def check(self, labels: Iterable[str], notes: LabelNotes) -> None:
         """Raise ``UserError`` if an entry matches no label, and warn about labels that match no entry."""
-        names = sorted({split_marker(label)[1] for label in labels} - {"", ANNOTATED})
+        names = sorted({label.removeprefix(UNSCORED) for label in labels} - {"", ANNOTATED})
         unknown = sorted(self._classes.keys() - {name.casefold() for name in names})
         if unknown:
             raise UserError(f"--classes: the labels have no {', '.join(unknown)}, only {first_few(names, 30)}.")

@@ -3,7 +3,7 @@
 import os
 import re
 from collections import Counter
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 
@@ -23,7 +23,7 @@ from pipeline_lib.datasets.annotation_files import (
 from pipeline_lib.datasets.class_map import ClassMap
 from pipeline_lib.datasets.label_checks import refuse_events, refuse_ignored_times, refuse_joined_labels
 from pipeline_lib.datasets.label_maps import class_list, name_by_folders, name_classes
-from pipeline_lib.datasets.label_tables import NO_CLASS, SPLIT_ROLES, LabelTable, parse_span, parse_subset, split_labels
+from pipeline_lib.datasets.label_tables import NO_CLASS, ROLES, LabelTable, parse_span, parse_subset, split_labels
 from pipeline_lib.datasets.matching import VIDEO_SUFFIXES, FileIndex, files_below, is_hidden, split_suffix, video_id
 from pipeline_lib.datasets.reserved_labels import UNSCORED
 from pipeline_lib.datasets.schema import TEST, UNLABELED, LabelNotes, ListedVideo, Listing, subset_columns
@@ -34,7 +34,6 @@ from pipeline_lib.utils.platforms import forward_slashes, relative_path
 from pipeline_lib.utils.storage import as_path
 from pipeline_lib.video.content import printable
 
-RowReader = Callable[[Path, LabelNotes], list[CsvRow]]
 # Charades lists a video's actions as `c092 11.90 21.20;c147 0.00 12.60`. Its classification task ignores the times.
 _CHARADES_TIMES = re.compile(r"(?<=^c\d{3})(?: +\d+(?:\.\d+)?){2}$")
 
@@ -64,39 +63,31 @@ def subset_for_key(key: str, keys: Collection[str]) -> str:
     return SUBSET_ALIASES.get(key.lower(), "")
 
 
-def read_table(dataset: DatasetConfig, converters: Mapping[str, RowReader] = {}) -> Listing:
+def read_table(dataset: DatasetConfig) -> Listing:
     """Read CSVs with the columns ``path`` and ``label`` (docs/labels.md). A video without a label is unlabeled.
 
     Optional columns are ``subset`` (or ``split``) for a single split, ``subset_1``, … for several, ``group`` (the
     source), and ``start`` and ``end`` (seconds; each segment of a file is a separate video). Without a subset column,
     the subset is the CSV's key in ``annotations`` (``train``, ``validation``, ``test`` or ``unlabeled``). Without
     either, a fraction of each class is held out. Labels outside a class list in ``annotations.labels`` are unknown.
-
-    Args:
-        dataset: The dataset.
-        converters: For the suffix of each other supported kind of file, a function that reads it as the rows of a CSV.
     """
     videos: list[ListedVideo] = []
     notes = LabelNotes("list of clips")
     paths = annotation_paths(dataset)
-    roles = ("path", "label", "start", "end", *SPLIT_ROLES, *subset_columns(dataset.num_splits))
+    roles = (*ROLES, *subset_columns(dataset.num_splits))
     spellings: dict[str, str] = {}
     classes = ClassMap(dataset.classes)
     for key, path in paths.items():
-        parse_row = partial(_table_video, dataset, str(path.parent), key, spellings)
-        convert = converters.get(path.suffix.lower())
-        if convert:
-            videos += _join_rows(list(map(parse_row, convert(path, notes))), notes)
-            continue
         table = LabelTable(path, dataset.columns, notes, roles, classes)
         if "path" not in table.columns:
             raise table.missing("path")
         # A single column of 0s and 1s is ambiguous: it could hold two classes, or not be a label at all.
         if len(table.class_columns) == 1 and not classes:
             raise table.missing("label")
-        rows = _join_rows(table.parse(partial(parse_row, units=table.units)), notes)
+        rows = table.parse(partial(_table_video, dataset, str(path.parent), key, spellings, units=table.units))
         if "start" not in dataset.columns and not any(video.trim for video in rows):
-            refuse_ignored_times(path, notes)
+            refuse_ignored_times(path, notes, has_repeated_paths=len({video.id for video in rows}) < len(rows))
+        rows = _join_rows(rows, notes)
         if len(paths) > 1:
             _check_subset_column(rows, key, notes)
         videos += rows
@@ -150,7 +141,7 @@ def _join_rows(videos: Sequence[ListedVideo], notes: LabelNotes) -> list[ListedV
         if set(video.labels) == set(earlier.labels):
             notes.warn("Repeated rows count once: {}.", video.names[0])
         else:
-            message = "The labels of clips with several rows were merged: {}. If raters disagree, keep one row each."
+            message = "The labels of clips with several rows were merged: {}. If they disagree, keep one row each."
             notes.warn(message, video.names[0])
             joined[key] = earlier._replace(labels=tuple(dict.fromkeys(earlier.labels + video.labels)))
     return list(joined.values())
@@ -182,7 +173,7 @@ def _table_video(
     key: str,
     spellings: dict[str, str],
     row: CsvRow,
-    units: Mapping[str, Unit] | None = None,
+    units: Mapping[str, Unit],
 ) -> ListedVideo:
     """Parse a row of the CSV in ``annotations[key]``. ``spellings`` collects the first path that names each file."""
     if not row["path"]:

@@ -45,7 +45,7 @@ def refuse_events(videos: Sequence[ListedVideo]) -> None:
         )
     if any(video.trim and ANNOTATED in video.labels for video in videos):
         raise UserError(
-            f"The label `{ANNOTATED}` marks the coded part of a recording, and cannot be a class of clips. Remove "
+            f"The label `{ANNOTATED}` marks the labeled part of a recording, and cannot be a class of clips. Remove "
             f"those rows, or drop them with `--classes '{ANNOTATED}=,*'`."
         )
 
@@ -59,14 +59,21 @@ def ignored_time_columns(notes: LabelNotes) -> list[str]:
     ]
 
 
-def refuse_ignored_times(path: Path, notes: LabelNotes) -> None:
-    """Raise ``UserError`` if a table of whole videos has unused columns that look like a start and an end."""
+def refuse_ignored_times(path: Path, notes: LabelNotes, has_repeated_paths: bool) -> None:
+    """Raise ``UserError`` if a table of whole videos has unused columns that say when in a video a label applies."""
     times = ignored_time_columns(notes)
     if len(times) > 1:
         raise UserError(
             f"{path}: the columns {', '.join(times)} would be ignored. If they are the times of events, name them "
             f"with `--columns start=NAME,end=NAME`. {UNITS_HINT} If the videos are already trimmed, pass `--columns "
             "start=,end=`."
+        )
+    moments = [column for column, role in notes.columns.items() if not role and time_role(column) in ("start", "time")]
+    if moments and has_repeated_paths:
+        raise UserError(
+            f"{path} seems to have one row per frame or moment, but its column {moments[0]} would be ignored. Give "
+            "each event one row, with its start and end in seconds (docs/labels.md). If each row labels a whole video, "
+            "pass `--columns start=,end=`."
         )
 
 

@@ -20,33 +20,52 @@ from pipeline_lib.utils.errors import UserError
 
 NO_CLASS = "-"
 """The label of a clip that was reviewed and shows none of the classes."""
-SPLIT_ROLES = ("group", "subset")
-"""The roles that every format has."""
-TIME_ROLES = ("start", "end", "time", "first_frame", "last_frame", "frame")
-ROLES = ("path", "label", *TIME_ROLES, "duration", "rater", "region", "subject", *SPLIT_ROLES)
+ROLES = ("path", "label", "start", "end", "group", "subset")
 """The roles that a column of a table can have."""
 
 _SYNONYMS = {
     "path": "video file filename",
     "label": "labels class action behavior behaviour",
     "subset": "split",
-    "rater": "coder observer annotator scorer",
 }
 _LABEL_COLUMN = re.compile(r"labels?[ _]?\d+", re.IGNORECASE)
 _PRESENT = {"1", "1.0", "true", "yes", "x"}
-ABSENT = {"0", "0.0", "false", "no"}
-NOT_AVAILABLE = {"", "na", "nan", "n/a"}
-"""The ways in which spreadsheets, R and pandas write an empty cell."""
-# DeepEthogram marks the frames that nobody has labeled with -1.
+_ABSENT = {"0", "0.0", "false", "no"}
+# Spreadsheets, R and pandas write an empty cell in these ways.
+_NOT_AVAILABLE = {"", "na", "nan", "n/a"}
 _UNSCORED = {"-1", "-1.0", "?"}
+_TOOLS_BY_SUFFIX = {".boris": "BORIS", ".boris.gz": "BORIS", ".eaf": "ELAN"}
+_TOOLS_BY_COLUMN = {"observation id": "BORIS", "lead_time": "Label Studio"}
+_CONVERT = "Convert the labels to a CSV with the columns path,label,start,end, as docs/labels.md shows."
 
 
-def is_present(cell: str, column: str) -> bool:
+def refuse_project_file(path: str | Path) -> None:
+    """Raise ``UserError`` if a file belongs to an annotation tool, which is recognized by its suffix."""
+    for suffix, tool in _TOOLS_BY_SUFFIX.items():
+        if str(path).lower().endswith(suffix):
+            raise UserError(f"{path} is a file of {tool}, which flowdistill does not read. {_CONVERT}")
+
+
+def _read_own_header(path: Path) -> list[str]:
+    """Return the column names of a table, and refuse the files of annotation tools, whose labels would be misread."""
+    refuse_project_file(path)
+    if path.suffix.lower() == ".json":
+        raise UserError(f"{path}: JSON files, such as the exports of Label Studio, are not read. {_CONVERT}")
+
+    header = read_header(path)
+    names = {name.lower() for name in header}
+    for column, tool in _TOOLS_BY_COLUMN.items():
+        if column in names:
+            raise UserError(f"{path} has a column `{column}`, so it seems to be an export of {tool}. {_CONVERT}")
+    return header
+
+
+def _is_present(cell: str, column: str) -> bool:
     """Return whether a lowercase cell in the column of a class marks that class, possibly by repeating its name."""
-    return cell in _PRESENT or (cell == column.lower() and not is_time(cell) and cell not in ABSENT)
+    return cell in _PRESENT or (cell == column.lower() and not is_time(cell) and cell not in _ABSENT)
 
 
-def select_columns(
+def _select_columns(
     path: Path, header: Collection[str], roles: Sequence[str], mapping: Mapping[str, str], notes: LabelNotes
 ) -> dict[str, str]:
     """Assign the columns of a table to roles, and return the column of each role that was found.
@@ -98,16 +117,18 @@ def parse_subset(text: str, origin: str) -> str:
     return SUBSET_ALIASES[text.lower()]
 
 
-def parse_span(row: CsvRow, units: Mapping[str, Unit] | None = None) -> tuple[float, float] | None:
-    """Return the start and end of a clip in seconds, or None if its row has neither."""
+def parse_span(
+    row: CsvRow, units: Mapping[str, Unit] | None = None, allow_point: bool = False
+) -> tuple[float, float] | None:
+    """Return the start and end of a row in seconds, or None if it has neither. They are equal only for a point."""
     if not row.get("start") and not row.get("end"):
         return None
     units = units or {}
     if "frames" in units.values() or "duration" in units:
-        raise row.error("a clip needs its start and its end as times, not as frames or a duration.")
+        raise row.error("the start and the end must be times, not frames or a duration.")
 
     start, end = (parse_time(row, role, units.get(role, "seconds")) for role in ("start", "end"))
-    if not 0 <= start < end:
+    if not 0 <= start <= end or (start == end and not allow_point):
         raise row.error(f"the part from {start:g} to {end:g} s is empty or begins before 0.")
     return start, end
 
@@ -119,7 +140,6 @@ class LabelTable:
         columns: The column name for each role that was found.
         units: The unit that the name of each time column states, by role.
         class_columns: The columns of 0 and 1, if it has no column of labels or if ``classes`` names them.
-        empty_columns: The lowercase names of unassigned columns that contain no values.
     """
 
     def __init__(
@@ -132,14 +152,19 @@ class LabelTable:
         needs_labels: bool = True,
     ) -> None:
         self.path = path
-        self.empty_columns: set[str] = set()
-        header = read_header(path)
+        header = _read_own_header(path)
         names = [name.lower() for name in header]
         for name in names:
             if name and names.count(name) > 1:
                 raise UserError(f"{path} has several columns called {name}. Number them, as in label_1, label_2.")
 
-        self.columns = select_columns(path, names, roles, mapping, notes)
+        self.columns = _select_columns(path, names, roles, mapping, notes)
+        if "region" in names and "region" not in self.columns.values():
+            raise UserError(
+                f"{path} has a column `region`, but a label always applies to the whole frame. Crop each region into a "
+                "video of its own, and list those videos. If the column means something else, rename it."
+            )
+
         self.units = self._time_units()
         self._label_columns = [self.columns["label"]] if "label" in self.columns else []
         chosen = [name for name in header if name in classes and name.lower() not in self.columns.values()]
@@ -163,11 +188,10 @@ class LabelTable:
     def _time_units(self) -> dict[str, Unit]:
         """Read the units of the time columns. A column's name outweighs the role that ``--columns`` gives it."""
         columns = self.columns
-        for role in ("end", "last_frame"):
-            if time_role(columns.get(role, "")) == "duration":
-                columns["duration"] = columns.pop(role)
+        if time_role(columns.get("end", "")) == "duration":
+            columns["duration"] = columns.pop("end")
 
-        names = {role: column for role, column in columns.items() if role in (*TIME_ROLES, "duration")}
+        names = {role: column for role, column in columns.items() if role in ("start", "end", "duration")}
         if any(map(is_time, names.values())):
             raise UserError(f"{self.path} has no header. Add a first line that names the columns, with their units.")
         units = {role: stated_unit(column) for role, column in names.items()}
@@ -181,29 +205,27 @@ class LabelTable:
         header = ", ".join(read_header(self.path))
         return UserError(
             f"{self.path}: the column {role} is missing; its first line has {header!r:.300}. Add a header, rename a "
-            f"column, or map one with `--columns {role}=NAME`. docs/labels.md shows the formats. If this is a study "
-            "sheet, give the videos or labels first, and the sheet with --sheet."
+            f"column, or map one with `--columns {role}=NAME`. docs/labels.md shows the formats."
         )
 
     def _binary_columns(self, header: Sequence[str], chosen: Sequence[str]) -> list[str]:
         """List the columns of 0 and 1 that are not empty. The ``chosen`` ones must hold nothing else."""
-        flags = _PRESENT | ABSENT | NOT_AVAILABLE | _UNSCORED
+        flags = _PRESENT | _ABSENT | _NOT_AVAILABLE | _UNSCORED
         names = [name for name in header if name and name.lower() not in self.columns.values()]
         filled: set[str] = set()
         for row in csv_rows(self.path):
             names = [
                 name
                 for name in names
-                if row[name.lower()].lower() in flags or is_present(row[name.lower()].lower(), name)
+                if row[name.lower()].lower() in flags or _is_present(row[name.lower()].lower(), name)
             ]
-            filled.update(name for name in names if row[name.lower()].lower() not in NOT_AVAILABLE)
+            filled.update(name for name in names if row[name.lower()].lower() not in _NOT_AVAILABLE)
             for name in chosen:
                 if name not in names:
                     raise row.error(f"the class {name} must be 0, 1 or -1, not {row[name.lower()]!r:.40}.")
-        self.empty_columns = {name.lower() for name in names if name not in filled}
         return [name for name in names if name in filled]
 
-    def by_role(self, row: CsvRow) -> CsvRow:
+    def _by_role(self, row: CsvRow) -> CsvRow:
         """Return the cells of a row keyed by role instead of by column."""
         return CsvRow({role: row[column] for role, column in self.columns.items()}, row.file, row.line)
 
@@ -211,7 +233,7 @@ class LabelTable:
         """Apply ``parse_row`` to each row, whose cells are keyed by role. The cell ``label`` holds ``a|b``."""
 
         def parse_cells(row: CsvRow) -> Parsed:
-            cells = self.by_role(row)
+            cells = self._by_role(row)
             cells["label"] = "|".join(self.labels(row))
             return parse_row(cells)
 
@@ -226,8 +248,8 @@ class LabelTable:
         if self._label_columns:
             return [label for column in self._label_columns for label in split_labels(cells[column])]
         flags = {name: cells[name.lower()].lower() for name in self.class_columns}
-        present = [name for name, flag in flags.items() if is_present(flag, name)]
-        unknown = _UNSCORED | NOT_AVAILABLE - {""}
+        present = [name for name, flag in flags.items() if _is_present(flag, name)]
+        unknown = _UNSCORED | _NOT_AVAILABLE - {""}
         unscored = [UNSCORED + name for name, flag in flags.items() if flag in unknown and name != BACKGROUND]
         if not any(flags.values()) or len(unscored) == len(flags.keys() - {BACKGROUND}):
             return []

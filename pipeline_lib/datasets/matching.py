@@ -30,7 +30,7 @@ VIDEO_SUFFIXES = RAW_SUFFIXES.union(
 # What commonly lies beside videos, and is not worth a warning.
 _OTHER_SUFFIXES: frozenset[str] = frozenset().union(
     [".csv", ".tsv", ".txt", ".md", ".json", ".jsonl", ".yaml", ".yml", ".xml", ".html", ".pdf", ".xlsx", ".docx"],
-    [".eaf", ".pfsx", ".boris", ".srt", ".log", ".py", ".sh", ".ini", ".db", ".jpg", ".jpeg", ".png", ".wav", ".mp3"],
+    [".srt", ".log", ".py", ".sh", ".ini", ".db", ".jpg", ".jpeg", ".png", ".wav", ".mp3"],
     [".npy", ".npz", ".h5", ".pickle", ".parquet", ".safetensors"],
 )
 UNKNOWN_FILES = "Files with an unknown suffix are skipped: {}. If they are videos, convert them to .mp4 or .mkv."

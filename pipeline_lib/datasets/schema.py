@@ -23,13 +23,6 @@ TEST = "test"
 SUBSETS = ("train", "validation", TEST, UNLABELED, "")
 
 
-class Crop(NamedTuple):
-    """A named part of a video's frame. ``box`` holds its left edge, top edge, width and height in pixels."""
-
-    name: str
-    box: tuple[int, int, int, int]
-
-
 class ListedVideo(NamedTuple):
     """A video as given in the annotations.
 
@@ -44,7 +37,6 @@ class ListedVideo(NamedTuple):
         trim: Whether the file is the whole source, to be trimmed to ``start`` and ``end``.
         num_frames: Number of images in a frame directory, if annotated.
         path: The file that the manifest stage has matched it to, or empty.
-        region: The part of the frame that it covers, or None for all of it.
     """
 
     id: str
@@ -58,23 +50,17 @@ class ListedVideo(NamedTuple):
     trim: bool = False
     num_frames: int | None = None
     path: str = ""
-    region: Crop | None = None
 
     @property
     def source(self) -> str:
-        """The unit that a split must not divide: the group or, without one, the video with all its regions."""
-        if self.region:
-            return self.group or self.id.removesuffix(f"@{self.region.name}")
+        """The unit that a split must not divide: the group or, without one, the video itself."""
         return self.group or self.id
 
     def content_key(self, file_digest: str) -> str:
         """Identify the video by its file's digest and its part, whatever its name. Return "" without a digest."""
-        key = file_digest
         if file_digest and self.trim:
-            key += f" {self.start} {self.end}"
-        if file_digest and self.region:
-            key += f" {self.region.box}"
-        return key
+            return f"{file_digest} {self.start} {self.end}"
+        return file_digest
 
 
 class Box(NamedTuple):

@@ -42,17 +42,12 @@ class TableIndex(FileIndex):
 
     Args:
         roots: The folders to search.
-        is_relocated: Whether the first root was given with ``--videos``. The path ``videos/day1/a.mp4`` then leads to
-            ``videos/day1/a.mp4``, ``day1/a.mp4`` or ``a.mp4`` in that folder, whichever exists first.
         bases: The folders of the tables. A path that leads from one of them to an indexed file means that file.
         folders: Index folders of frames instead of files.
     """
 
-    def __init__(
-        self, roots: Sequence[str], is_relocated: bool = False, bases: Sequence[str] = (), folders: bool = False
-    ) -> None:
+    def __init__(self, roots: Sequence[str], bases: Sequence[str] = (), folders: bool = False) -> None:
         super().__init__(roots, folders)
-        self.is_relocated = is_relocated
         self.bases = bases
 
     def is_exact(self, name: str, file: str) -> bool:
@@ -65,10 +60,9 @@ class TableIndex(FileIndex):
 
     def relocated(self, name: str) -> str | None:
         """Find a path beside its table or in the first root by dropping its leading folders, if those have moved."""
-        if not self.roots or name in self._paths or not (self.is_relocated or is_from_elsewhere(name)):
+        if not self.roots or name in self._paths or not is_from_elsewhere(name):
             return None
-        folders = self.roots[:1] if self.is_relocated else [*self.bases, self.roots[0]]
-        for folder, tail in itertools.product(folders, path_tails(name)):
+        for folder, tail in itertools.product([*self.bases, self.roots[0]], path_tails(name)):
             path = f"{folder.removesuffix('/')}/{tail}"
             # Roots may overlap.
             files = {file for file in self.ending_in([PurePosixPath(tail).name]) if path in _spellings(file)}
@@ -126,6 +120,15 @@ class TableIndex(FileIndex):
                 hint = "Add its folder to the path, or set `videos` to the folder that holds only one of them."
                 problems.append(f"{name} matches both {video.path} and {others[0]}. {hint}")
         raise_bad_rows(problems)
+
+
+def file_index(dataset: DatasetConfig) -> FileIndex:
+    """Index the videos of a dataset, so that the names in its annotations can be matched with them."""
+    folders = dataset.format_entry.folders_of_frames
+    # Trees of frames often lie next to trees of flow images with the same names, so ambiguous paths are refused.
+    if dataset.format == "table" or folders:
+        return TableIndex(dataset.videos, bases=table_folders(dataset), folders=folders)
+    return FileIndex(dataset.videos)
 
 
 def _spellings(file: str) -> tuple[str, ...]:

@@ -9,8 +9,8 @@ Unit = Literal["seconds", "milliseconds", "minutes", "hours", "frames", "clock",
 """The unit that a column's name states. ``clock`` names several, as ``mm:ss`` does. ``unstated`` is read as seconds."""
 
 UNITS_HINT = (
-    "Times are read as seconds, or as 1:23.5. For another unit, add it to the column names, as in start_ms, "
-    "start_frame or start_min (where 1.5 means 1:30)."
+    "Times are read as seconds, or as 1:23.5. For another unit, add it to the column names, as in start_ms "
+    "or start_min (where 1.5 means 1:30)."
 )
 
 _UNIT_WORDS: dict[Unit, set[str]] = {
@@ -27,7 +27,7 @@ _ROLE_WORDS = {
     "duration": {"duration", "dur", "len", "length"},
 }
 _TIME_WORDS = {"time", "timestamp", "t"}
-_FILLER_WORDS = {"in", "of", "index", "idx", "number", "no", "bout", "event"}
+_FILLER_WORDS = {"in", "of", "index", "idx", "number", "no", "event"}
 # 1:02:03.5 or 62:03.5
 _CLOCK = re.compile(r"(?:(\d{1,3}):)?(\d{1,3}):([0-5]?\d(?:[.,]\d+)?)", re.ASCII)
 _DECIMAL_COMMA = re.compile(r"\d+,\d+([eE]-\d+)?")
@@ -73,20 +73,12 @@ def is_time(cell: str) -> bool:
 
 
 def parse_time(row: CsvRow, role: str, unit: Unit = "seconds") -> float:
-    """Parse a cell as seconds, or as a frame number if ``unit`` is ``frames``.
+    """Parse a cell as seconds.
 
     Raises:
         UserError: If the cell is not a time, or if it could be read in two ways.
     """
     text = row.get(role, "")
-    if unit == "frames":
-        frame = row.number(role)
-        if frame % 1:
-            raise row.error(
-                f"{text} is not a frame number. If it is a time, name the unit in its column, as in time_s."
-            )
-        return frame
-
     clock = _CLOCK.fullmatch(text)
     if clock:
         return 3600 * int(clock[1] or 0) + 60 * int(clock[2]) + float(clock[3].replace(",", "."))

@@ -51,7 +51,7 @@ from pipeline_lib.datasets.schema import (
     manifest_schema,
     subset_columns,
 )
-from pipeline_lib.datasets.table_paths import TableIndex, table_folders
+from pipeline_lib.datasets.table_paths import file_index
 from pipeline_lib.manifest.findings import (
     ROW_CHECKS,
     SplitOrigin,
@@ -190,15 +190,6 @@ def _sample_usable(
         unusable.update(rejection_reasons(resolve_segments(unchecked, probes), probes, dataset))
         checked.update(candidates)
         factor *= 2
-
-
-def file_index(dataset: DatasetConfig) -> FileIndex:
-    """Index the files in a dataset's folders of videos."""
-    folders = dataset.format_entry.folders_of_frames
-    # Trees of frames often lie next to trees of flow images with the same names, so ambiguous paths are refused.
-    if dataset.format == "table" or folders:
-        return TableIndex(dataset.videos, bases=table_folders(dataset), folders=folders)
-    return FileIndex(dataset.videos)
 
 
 def _parameters(spec: ManifestSpec) -> dict[str, Any]:

@@ -202,8 +202,8 @@ def _duplicates(
     )
     if signatures is None:
         return identical, identical
-    # A signature describes the whole file, so it says nothing about a segment or a region.
-    whole = np.flatnonzero([not video.trim and not video.region for video in videos])
+    # A signature describes the whole file, so it says nothing about a segment.
+    whole = np.flatnonzero([not video.trim for video in videos])
     descriptors = [signatures["change"][whole], signatures["scene"][whole]]
     mirrored = [descriptor[..., ::-1] for descriptor in descriptors]
     plain = _merge(identical, whole[similar_pairs(descriptors, _NEAR_IDENTICAL).pairs])

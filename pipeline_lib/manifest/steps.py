@@ -57,11 +57,6 @@ def shard_index(id: str, num_shards: int) -> int:
     return int.from_bytes(hashlib.sha256(id.encode()).digest(), "big") % num_shards
 
 
-def _shard_of(video: ListedVideo, num_shards: int) -> int:
-    """Put the regions of a file into one shard, whose job then decodes it once."""
-    return shard_index(video.id.rpartition("@")[0] if video.region else video.id, num_shards)
-
-
 def probe_all(
     videos: Iterable[ListedVideo], index: FileIndex, dataset: DatasetConfig, cache_file: Path, num_workers: int
 ) -> tuple[dict[str, Probe], int]:
@@ -163,11 +158,10 @@ def trim_to_middle(video: ListedVideo, probe: Probe, longest: float) -> ListedVi
 
 
 def _reject_same_files(videos: Iterable[ListedVideo]) -> Iterator[ListedVideo]:
-    """Reject a video whose file belongs to an earlier one, unless they are different segments or regions of it."""
+    """Reject a video whose file belongs to an earlier one, unless they are different segments of it."""
     owners: dict[str, str] = {}
     for video in videos:
-        is_whole = not video.trim and not video.region
-        if video.path and not video.reason and is_whole and owners.setdefault(video.path, video.id) != video.id:
+        if video.path and not video.reason and not video.trim and owners.setdefault(video.path, video.id) != video.id:
             video = video._replace(reason=f"duplicate video: its file is already that of {owners[video.path]}")
         yield video
 
@@ -294,7 +288,7 @@ def manifest_columns(
     columns["fps"] = [probe.fps or dataset.fps for probe in video_probes]
 
     shards = shard_names(dataset.shards)
-    columns["shard"] = [shards[_shard_of(video, len(shards))] for video in videos]
+    columns["shard"] = [shards[shard_index(video.id, len(shards))] for video in videos]
     columns["reason"] = [reasons.get(video.id, "") for video in videos]
     columns["status"] = list(map(_status, videos, columns["reason"]))
     return columns
@@ -339,8 +333,6 @@ def shard_entry(video: ListedVideo, probe: Probe, dataset: DatasetConfig) -> dic
     flow = flow_digest(Path(video.path)) if dataset.format_entry.folders_of_frames else ""
     if flow:
         entry["flow_digest"] = flow
-    if video.region:
-        entry["region"] = [video.region.name, *video.region.box]
     if "train" not in video.subsets:
         entry["eval_only"] = True
 

@@ -59,7 +59,7 @@ class FileInUseError(UserError):
 
 
 class TooFewLabels(UserError):  # noqa: N818
-    """There are not enough labels yet to train and evaluate a model. The message says what is still needed."""
+    """There are not enough labels to train and evaluate a model. The message says what is still needed."""
 
 
 def first_few(items: Iterable[object], limit: int = 5, separator: str = "; ") -> str:

@@ -22,6 +22,14 @@ def absolute_path(path: str | Path, start: Path = Path()) -> str:
     return Path(os.path.normpath((start / Path(path).expanduser()).absolute())).as_posix()
 
 
+def canonical_path(path: str | Path) -> str:
+    """Make a path absolute, and resolve its folder. A link to a file or to videos is kept, as it may be copied too."""
+    if is_remote(path):
+        return str(path)
+    absolute = Path(absolute_path(path))
+    return (absolute.parent.resolve() / absolute.name).as_posix()
+
+
 def stored_path(path: str | Path, run: Path) -> str:
     """Express a path relative to a run, with forward slashes. URLs and paths on another drive stay absolute."""
     if is_remote(path):

@@ -84,7 +84,7 @@ def _thumbnail(array: np.ndarray, view: View) -> np.ndarray:
 def _decode_clip(request: FeatureRequest, views: Mapping[str, View]) -> _Clip | DecodingError:
     """Decode a clip and compute its views, or return the reason why that failed."""
     footage = request.footage
-    entry = footage.probe | {"path": footage.files[0], "digest": footage.contents[0]}
+    entry = footage.probe | {"path": footage.file, "digest": footage.content}
     if footage.end is not None:
         entry |= {"start": footage.start, "end": footage.end}
     encoder = request.encoder
@@ -107,7 +107,7 @@ def _decoding(footage: Footage) -> Iterator[None]:
     except StorageError:
         raise
     except UserError as error:
-        raise _UndecodableError(str(error).removeprefix(f"{as_path(footage.files[0])}: ").removesuffix(".")) from error
+        raise _UndecodableError(str(error).removeprefix(f"{as_path(footage.file)}: ").removesuffix(".")) from error
 
 
 class Embedder:
@@ -123,7 +123,7 @@ class Embedder:
         """Compute and store features. An unfinished recording resumes after its last stored block.
 
         Args:
-            requests: Requests for any number of clips, or for the encoders of one recording.
+            requests: Requests for any number of clips, or for one recording.
             on_step: Called after each window of a recording.
 
         Returns:
@@ -190,14 +190,13 @@ class Embedder:
     def _check_content(self, requests: Sequence[FeatureRequest]) -> None:
         """Make sure that the features of a replaced file are never stored under the key of the original."""
         footage = requests[0].footage
-        for file, content in zip(footage.files, footage.contents, strict=True):
-            if content_digest(file) != content:
-                for request in requests:
-                    stored_features(self._layout, request).delete()
-                raise UserError(f"{file} changed while `fit` was running. Run it again once the file is complete.")
+        if content_digest(footage.file) != footage.content:
+            for request in requests:
+                stored_features(self._layout, request).delete()
+            raise UserError(f"{footage.file} changed while `fit` was running. Run it again once the file is complete.")
 
     def _embed_recording(self, requests: Sequence[FeatureRequest], on_step: Callable[[], None]) -> None:
-        """Encode the sliding windows of a recording, which is decoded only once for all encoders."""
+        """Encode the sliding windows of a recording with all requested encoders, so that it is decoded only once."""
         encoders = self._encoders
         footage = requests[0].footage
         sampling = requests[0].encoder
@@ -207,7 +206,7 @@ class Embedder:
 
         self._check_content(requests)
         with _decoding(footage):
-            video = VideoReader(as_path(footage.files[0]), self._resources.decoder_threads)
+            video = VideoReader(as_path(footage.file), self._resources.decoder_threads)
 
         def read() -> Generator[Arrays, None, None]:
             assert sampling.window is not None

@@ -1,5 +1,5 @@
-"""Read a user's labels.
+"""Read the labels of a fit, and check and split its videos.
 
-Start with ``scan``, which detects how the labels are stored, and ``inventory``, which checks and splits the videos.
-``formats`` reads the files of annotation tools.
+Start with ``reading``. It reads clips with the workflow's importers, and recordings with ``event_table``. Then
+``manifest`` runs the workflow's data checks and assigns the folds, and ``summary`` tells the user what was read.
 """

@@ -1,381 +1,306 @@
-"""Read a CSV of time-stamped labels, which has either one row per event or one row per frame or time step.
-
-A layout that could mean two different things is refused, with a message that says how to make it unambiguous.
-"""
+"""Read a table with one row per event, and check its times against the videos (docs/labels.md)."""
 
 import itertools
+import os
 import re
 import statistics
-from collections import Counter, defaultdict
-from collections.abc import Iterator, Mapping, Sequence
-from pathlib import Path
+from collections import defaultdict
+from collections.abc import Iterable, Mapping, Sequence
+from typing import NamedTuple
 
-import numpy as np
-
-from flowdistill.temporal.events import Export, Row, Span
-from flowdistill.temporal.regions import make_region
-from pipeline_lib.datasets.annotation_files import CsvRow, csv_rows, read_cells, read_header
+from flowdistill.frames.durations import END_TOLERANCE_SECONDS, probe_durations
+from flowdistill.temporal.events import Event, Recording, Span, merge_spans, subtract_spans
+from pipeline_lib.datasets.annotation_files import CsvRow, csv_rows, raise_bad_rows
 from pipeline_lib.datasets.class_map import ClassMap
-from pipeline_lib.datasets.label_tables import (
-    ABSENT,
-    NO_CLASS,
-    NOT_AVAILABLE,
-    LabelTable,
-    is_present,
-    split_labels,
-)
-from pipeline_lib.datasets.matching import VIDEO_SUFFIXES, split_suffix
+from pipeline_lib.datasets.label_checks import refuse_joined_labels
+from pipeline_lib.datasets.label_tables import NO_CLASS, LabelTable, parse_span, parse_subset, split_labels
+from pipeline_lib.datasets.matching import VIDEO_SUFFIXES, FileIndex, split_suffix, video_id
 from pipeline_lib.datasets.reserved_labels import ANNOTATED, BACKGROUND, UNSCORED
-from pipeline_lib.datasets.schema import LabelNotes
-from pipeline_lib.datasets.times import parse_time, stated_unit, time_role
-from pipeline_lib.utils.errors import UserError, first_few
+from pipeline_lib.datasets.schema import UNLABELED, LabelNotes, ListedVideo
+from pipeline_lib.datasets.table_paths import TableIndex
+from pipeline_lib.datasets.times import UNITS_HINT
+from pipeline_lib.utils.errors import UserError
+from pipeline_lib.utils.storage import is_remote
 
-EXPORT_COLUMN = "exported_from"
-"""The column that marks labels which ``review`` has exported. It holds the name of the run."""
-CODING_COLUMNS = ("checksum", "coded_video", "box", "scored_classes", "blind")
-"""The columns in which an export of recordings says what was coded, and how."""
-EMPTY_FILE = (
-    "Files without any annotation count as not scored, unless they repeat another coder's work: {}. If nothing happens "
-    "in a recording, mark the time that you watched with the label `annotated`."
-)
-_FRAME_ROLES = {"first_frame": "start", "last_frame": "end", "frame": "time"}
-_TOGGLE = re.compile(r"(?i)(?:.*[ _-])?(?:(start|begin|on|onset)|(stop|end|off|offset))")
-# At least this many evenly spaced rows, at most this far apart, are read as samples of a state instead of as point
-# events.
-_MIN_SAMPLES = 10
-_MAX_SAMPLE_SECONDS = 1.0
-# A table with this many unexplained columns holds measurements, some of which may happen to be 0 or 1.
-_MIN_MEASUREMENTS = 3
+_ANNOTATOR_COLUMNS = ("annotator", "coder", "observer", "rater", "scorer")
+# The former command `review` exported such rows to say how a label was made. They are not events.
+_REVIEW_MARKER = re.compile(r"(accepted|assisted|checked):")
+_MIN_TAIL_SECONDS = 10.0
 
 
-def video_beside(path: Path) -> str:
-    """Return the path, without a suffix, of the video that ``NAME.csv`` or ``NAME_labels.csv`` is named after."""
-    return str(path.with_name(path.stem.removesuffix("_labels")))
+class _Row(NamedTuple):
+    """One label of a table. A row without a label and a span only lists a recording.
 
-
-def listing_row(origin: str, cells: Mapping[str, str], video: str) -> Row:
-    """Return the row that lists a recording with its group, subset and rater.
-
-    If ``cells`` has no ``path``, the recording is ``video``, which may be a path from another computer.
+    Attributes:
+        origin: The file and the line, for error messages.
+        has_unit: Whether the names of the columns or a clock time state the unit of ``span``, which is in seconds.
     """
-    group, subset, rater = (cells.get(role, "") for role in ("group", "subset", "rater"))
-    path = cells.get("path", video)
-    region = cells.get("region", "")
-    row = Row(origin, path, group=group, subset=subset, rater=rater, region=region, subject=cells.get("subject", ""))
-    return row._replace(is_foreign="path" not in cells)
+
+    origin: str
+    path: str
+    label: str
+    span: Span | None
+    group: str
+    subset: str
+    has_unit: bool
+
+    @property
+    def is_event(self) -> bool:
+        """Whether the row marks a class as present."""
+        return self.label not in ("", ANNOTATED, BACKGROUND) and not self.label.startswith(UNSCORED)
 
 
-def _table_row(table: LabelTable, origin: str, cells: Mapping[str, str]) -> Row:
-    """Return the row that lists a recording, which by default is the video that the table is named after."""
-    return listing_row(origin, cells, video_beside(table.path))._replace(is_implied="path" not in cells)
+def _canonical_label(label: str) -> str:
+    """Spell the reserved labels in lowercase, so that ``Annotated`` does not become a class."""
+    if label == NO_CLASS:
+        return BACKGROUND
+    if label.lower().startswith(UNSCORED):
+        return UNSCORED + label[len(UNSCORED) :].strip()
+    return label.lower() if label.lower() == ANNOTATED else label
 
 
-def _unused_columns(table: LabelTable, notes: LabelNotes) -> list[str]:
-    names = map(str.lower, read_header(table.path))
-    return [name for name in names if name and not notes.columns[name] and name not in table.empty_columns]
-
-
-def _choose_time_columns(table: LabelTable, mapping: Mapping[str, str], notes: LabelNotes) -> None:
-    """Reduce the table's time columns to the roles ``start``, ``end``, ``duration`` and ``time``, each with a unit."""
-    columns = table.columns
-    units = table.units
-    for frame_role, role in _FRAME_ROLES.items():
-        column = columns.pop(frame_role, None)
-        # If a table has both, events keep their seconds, and per-frame rows keep their frames.
-        is_preferred = frame_role in mapping or role not in columns or (role == "time" and role not in mapping)
-        if column is not None and is_preferred:
-            columns[role] = column
-            is_in_frames = stated_unit(column) == "unstated" and "time" not in column
-            units[role] = "frames" if is_in_frames else stated_unit(column)
-
-    # Among several spellings of the same time, prefer seconds to frames.
-    for column in sorted(_unused_columns(table, notes), key=lambda name: stated_unit(name) == "frames"):
-        role = time_role(column)
-        if role and role not in columns and role not in mapping:
-            columns[role] = column
-            units[role] = stated_unit(column)
-            notes.columns[column] = role
-
-    if "start" not in columns and "time" in columns and columns.keys() & {"end", "duration"}:
-        columns["start"] = columns.pop("time")
-        units["start"] = units["time"]
-
-
-def _refuse_start_stop_log(table: LabelTable) -> None:
-    """Refuse a log with one row for the start of an event and one for its stop, which would be read as two points."""
-    kinds = defaultdict(set)
-    num_toggles: Counter[str] = Counter()
-    rows = list(csv_rows(table.path))
-    for row in rows:
-        for column, cell in row.items():
-            toggle = _TOGGLE.fullmatch(cell)
-            if toggle:
-                kinds[column].add(toggle.lastindex)
-                num_toggles[column] += 1
-    for column, found in kinds.items():
-        changes = sum(first[column] != second[column] for first, second in itertools.pairwise(rows))
-        # A state such as a light that is on or off changes in only a few rows.
-        if len(found) == 2 and changes > num_toggles[column] / 5:
-            raise UserError(
-                f"{table.path}: the column {column} seems to mark where events start and stop. Give each event one row "
-                "with a start and an end. For point events, leave the end equal to the start."
-            )
-
-
-def _event_span(cells: CsvRow, table: LabelTable) -> Span | None:
-    """Return the span of a row in seconds or frames, or None if the row has no times."""
-
-    def parse(role: str) -> float:
-        return parse_time(cells, role, table.units.get(role, "seconds"))
-
-    if not cells.get("start") and not cells.get("end"):
-        return Span(parse("time"), parse("time")) if cells.get("time") else None
-
-    start = parse("start")
-    end = parse("end") if "end" in cells else round(start + parse("duration"), 6)
-    if table.units.get("end") == "frames":
-        # The last frame is part of the event.
-        end += 1
-    if not 0 <= start <= end:
-        raise cells.error(f"the event from {start:g} to {end:g} ends before it starts, or starts before 0.")
-    return Span(start, end)
-
-
-def _with_export(row: Row, cells: Mapping[str, str]) -> Row:
-    """Add the ``CODING_COLUMNS`` to a row that ``review`` has exported."""
-    checksum, video, box, classes, blind = (cells.get(column, "") for column in CODING_COLUMNS)
-    region = make_region(row.region, box.split(), row.origin) if row.region else None
-    # These two values are only defaults, which must not overrule the sheet of the run that reads the file.
-    subset = "" if row.subset == "train" else row.subset
-    group = "" if row.group == row.subject != row.region else row.group
-    size = re.search(r"(\d+)x(\d+)", video)
-    export = Export(checksum, (int(size[1]), int(size[2])) if size else None, region, is_blind=blind == "yes")
-    return row._replace(export=export, ethogram=frozenset(split_labels(classes)) or None, subset=subset, group=group)
-
-
-def _read_events(table: LabelTable, notes: LabelNotes) -> list[Row]:
-    """Read a table with one row per event."""
-    notes.format = "events"
-    roles = ["time"]
-    if "start" in table.columns:
-        roles = ["start", "end" if "end" in table.columns else "duration"]
-        if roles[1] not in table.columns:
-            raise table.missing("end")
-    else:
-        notes.warn(
-            "The rows of {} have a time but no end, so they are read as point events. If a behavior lasts until the "
-            "next row, give each row a start and an end.",
-            table.path.name,
-        )
-    units = {table.units[role] for role in roles}
-    if len(units) > 1 and ("frames" in units or ("unstated" in units and not units & {"seconds", "clock"})):
-        names = " and ".join(table.columns[role] for role in roles)
+def _read_rows(table: LabelTable) -> list[_Row]:
+    """Parse a table into one row per label."""
+    for role in ("start", "end"):
+        if role not in table.columns:
+            raise table.missing(role)
+    units = set(table.units.values())
+    if "unstated" in units and units - {"unstated", "seconds", "clock"}:
+        names = f"{table.columns['start']} and {table.columns['end']}"
         raise UserError(f"{table.path}: {names} must have the same unit. State it in both names, as in start_ms.")
 
-    exported = {}
-    if {EXPORT_COLUMN, "box"} <= set(read_header(table.path)):
-        exported = {cells.line: cells for cells in csv_rows(table.path) if cells[EXPORT_COLUMN]}
-        notes.columns |= {column: column for column in (*CODING_COLUMNS, EXPORT_COLUMN)}
+    def parse(cells: CsvRow) -> list[_Row]:
+        times = parse_span(cells, table.units, allow_point=True)
+        labels = list(map(_canonical_label, split_labels(cells["label"])))
+        if not cells["path"] or bool(labels) != bool(times):
+            raise cells.error(
+                "an event needs a path, a label, a start and an end. For a recording without any event, give only its "
+                "path."
+            )
+        if any(map(_REVIEW_MARKER.match, labels)):
+            raise cells.error(f"{cells['label']} is a note of the removed command `review`, not an event. Delete it.")
 
-    def parse(cells: CsvRow) -> list[Row]:
-        span = _event_span(cells, table)
-        labels = split_labels(cells["label"])
-        row = _table_row(table, cells.origin, cells)
-        if not row.path or bool(labels) != bool(span):
-            raise cells.error(
-                "an event needs a path, a label, and a start and an end or a time. For a recording without any "
-                "event, give only its path."
-            )
-        if roles == ["time"] and {BACKGROUND, NO_CLASS}.intersection(labels):
-            raise cells.error(
-                "this table seems to list changes of state. Give each event a row with its start and end."
-            )
-        if units == {"frames"}:
-            row = row._replace(unit="frames")
-        elif units == {"unstated"} and ":" not in cells[roles[0]]:
-            row = row._replace(unit="unstated")
-        row = row._replace(ethogram=frozenset(table.class_columns) or None)
-        if cells.line in exported:
-            row = _with_export(row, exported[cells.line])
-        return [row._replace(label=label, span=span) for label in labels] or [row]
+        span = Span(*times) if times else None
+        subset = parse_subset(cells.get("subset", ""), f"{cells.origin}: subset")
+        has_unit = units != {"unstated"} or ":" in cells["start"]
+        row = _Row(cells.origin, cells["path"], "", span, cells.get("group", ""), subset, has_unit)
+        return [row._replace(label=label) for label in labels] or [row]
 
     return list(itertools.chain.from_iterable(table.parse(parse)))
 
 
-def _has_sampled_times(table: LabelTable) -> bool:
-    """Return whether the rows of a table with times and labels are samples at a fixed rate, not point events."""
-    rows = table.parse(lambda cells: cells)
-    if not all(cells["time"] for cells in rows):
-        return False
-    gaps = np.diff([parse_time(cells, "time", table.units["time"]) for cells in rows])
-    gaps = gaps[gaps > 0]
-    if len(gaps) + 1 < _MIN_SAMPLES:
-        return False
-    step = np.median(gaps)
-    is_regular = np.mean(np.abs(gaps - step) <= max(0.011, step / 50)) > 0.75
-    has_background = any(cells["label"].lower() in (*NOT_AVAILABLE, NO_CLASS, BACKGROUND) for cells in rows)
-    return bool(is_regular and (has_background or step <= 1.02 * _MAX_SAMPLE_SECONDS))
+def _refuse_several_annotators(table: LabelTable) -> None:
+    """Raise ``UserError`` if several people have labeled one video, since their events would be silently merged."""
+    annotators: dict[tuple[str, str], str] = {}
+    for row in csv_rows(table.path):
+        video = row[table.columns["path"]]
+        for column in filter(row.get, _ANNOTATOR_COLUMNS):
+            first = annotators.setdefault((video, column), row[column])
+            if first.casefold() != row[column].casefold():
+                raise row.error(
+                    f"{video} has labels from both {first} and {row[column]}. Keep the rows of one of them. If they "
+                    f"have divided the work between them, delete the column {column}."
+                )
 
 
-def _marks_only_presence(table: LabelTable) -> bool:
-    """Return whether an empty cell stands for 0. It does if bouts border on empty cells more often than on zeros."""
-    borders: Counter[str] = Counter()
-    previous = {name.lower(): "" for name in table.class_columns}
-    has_zero = False
-    for position, cells in enumerate(_all_rows(table.path)):
-        for name, before in previous.items():
-            cell = previous[name] = cells[name].lower()
-            has_zero |= cell in ABSENT
-            if position and is_present(before, name) != is_present(cell, name):
-                borders[cell if is_present(before, name) else before] += 1
-    return not has_zero or sum(borders[cell] for cell in NOT_AVAILABLE) > sum(borders[cell] for cell in ABSENT)
+def _rename_classes(rows: Sequence[_Row], classes: ClassMap, notes: LabelNotes) -> list[_Row]:
+    """Apply ``--classes``, and check the names of the classes. A dropped event still lists its recording."""
+    classes.check((row.label for row in rows), notes)
+    rows = [row._replace(label=classes.rename(row.label)) for row in rows]
 
-
-def _all_rows(path: Path) -> Iterator[CsvRow]:
-    """Yield the rows of a table including the empty ones, each of which may stand for a frame."""
-    header = [name.lower() for name in read_header(path)]
-    for line, cells in itertools.islice(read_cells(path), 1, None):
-        if cells or len(header) == 1:
-            yield CsvRow(dict.fromkeys(header, "") | dict(zip(header, cells, strict=False)), path, line)
-
-
-def _sample_labels(cells: CsvRow, table: LabelTable, empty_is_absent: bool) -> list[str]:
-    """Return the labels of one frame, including ``ANNOTATED``. A frame that nobody scored has none."""
-    if not table.class_columns:
-        return [ANNOTATED, *(label for label in table.labels(cells) if label.lower() not in NOT_AVAILABLE)]
-
-    present = []
-    unscored = []
-    names = [name for name in table.class_columns if name.lower() != BACKGROUND]
-    for name in names:
-        cell = cells[name.lower()].lower()
-        if is_present(cell, name):
-            present.append(name)
-        elif cell not in ABSENT and not (empty_is_absent and cell in NOT_AVAILABLE):
-            unscored.append(UNSCORED + name)
-    return [] if len(unscored) == len(names) else [ANNOTATED, *present, *unscored]
-
-
-def _join_samples(labels: Mapping[float, Sequence[str]], path: Path) -> dict[str, list[Span]]:
-    """Join evenly spaced samples into the runs of each label. Each sample lasts until the next one is due."""
-    positions = sorted(labels)
-    gaps = np.diff(positions).tolist() or [1]
-    step = statistics.median_high(gaps)
-    if min(gaps) < step / 2:
-        raise UserError(f"{path} lists only scattered frames or times. Give each event a row with its start and end.")
-
-    spans: dict[str, list[Span]] = defaultdict(list)
-    # Rounding makes some steps a little longer than others.
-    for position, gap in zip(positions, [*gaps, step], strict=False):
-        end = round(position + (gap if gap <= 1.5 * step else step), 6)
-        for label in dict.fromkeys(labels[position]):
-            continues = spans[label] and spans[label][-1].end >= position
-            spans[label].append(Span(spans[label].pop().start if continues else position, end))
-
-    has_background = any(set(names) <= {ANNOTATED, BACKGROUND, NO_CLASS} for names in labels.values())
-    is_sparse = max(gaps) > 1.5 * step or positions[0] > step or len(positions) < _MIN_SAMPLES
-    if is_sparse and not has_background:
-        raise UserError(
-            f"{path} lists only the moments at which something happens, so it is unclear whether the others were "
-            "watched. Add the moments without an event, or give each event a row with its start and end."
-        )
-    return spans
-
-
-def _check_sample_columns(table: LabelTable, notes: LabelNotes, classes: ClassMap) -> None:
-    """Raise ``UserError`` if unused columns make the classes or the times of a per-frame table ambiguous."""
-    unused = _unused_columns(table, notes)
-    if table.class_columns and not classes and len(unused) >= _MIN_MEASUREMENTS:
-        raise UserError(
-            f"{table.path} also holds measurements, so some of its columns of 0 and 1 may not be behaviors "
-            f"({first_few(table.class_columns, 20, ', ')}). Name the behaviors with --classes."
-        )
-    for column in unused if table.class_columns and not classes else ():
-        counts = Counter(row[column].lower() for row in csv_rows(table.path))
-        if counts["0"] > counts.total() / 2:
-            raise UserError(
-                f"{table.path}: the column {column} looks like a behavior, but has values other than 0 and 1. Correct "
-                "them, or leave the column out by naming the behaviors with --classes."
-            )
-    if "time" not in table.columns and unused and not classes and read_header(table.path)[0]:
-        raise UserError(
-            f"{table.path} has no column `path`, `start` or `frame`, only {first_few(unused, 20, ', ')}. Say what they "
-            "mean with --columns, as in `path=NAME`, `start=NAME,end=NAME`, `frame=NAME` or `time=NAME`."
-        )
-
-
-def _read_samples(table: LabelTable, notes: LabelNotes, classes: ClassMap) -> list[Row]:
-    """Read a table with one row per frame or time step. Only the time that it lists counts as annotated."""
-    _check_sample_columns(table, notes, classes)
-    # Without a column that says otherwise, the rows are assumed to be all frames of the video.
-    is_assumed = "time" not in table.columns
-    if is_assumed and read_header(table.path)[0] == "":
-        # pandas and R write their row numbers in a column without a name.
-        table.columns["time"] = ""
-        table.units["time"] = "frames"
-    has_positions = "time" in table.columns
-    unit = table.units["time"] if has_positions else "frames"
-    notes.format = "labels per frame" if unit == "frames" else "labels per time step"
-    empty_is_absent = bool(table.class_columns) and _marks_only_presence(table)
-    ethogram = set(table.class_columns)
-    if empty_is_absent:
-        notes.format += ", in which an empty cell is 0"
-        ethogram.update(name for name in read_header(table.path) if name.lower() in table.empty_columns)
-
-    samples: dict[Row, dict[float, list[str]]] = defaultdict(dict)
-    for cells in csv_rows(table.path) if has_positions else _all_rows(table.path):
-        by_role = table.by_role(cells)
-        labels = samples[_table_row(table, str(table.path), by_role)]
-        position = round(parse_time(by_role, "time", unit), 6) if has_positions else len(labels)
-        labels.setdefault(position, []).extend(_sample_labels(cells, table, empty_is_absent))
-
-    rows = []
-    for row, labels in samples.items():
-        if unit == "frames" and min(labels) == 1:
-            # R, MATLAB and most people count from 1.
-            labels = {frame - 1: names for frame, names in labels.items()}
-        elif unit != "frames" and sorted(labels)[:2] == [1, 2]:
-            raise UserError(
-                f"{table.path} starts at 1 s, so it is unclear whether a row describes the second before or after its "
-                "time. Give the time at which each step begins, starting with a row for 0."
-            )
-        row = row._replace(
-            unit=unit if unit in ("frames", "unstated") else "seconds",
-            ethogram=frozenset(ethogram) or None,
-            file_frames=len(labels) if is_assumed else None,
-        )
-        spans = _join_samples(labels, table.path)
-        rows += [row._replace(label=label, span=span) for label in spans for span in spans[label]]
-        if not spans[ANNOTATED]:
-            notes.warn(EMPTY_FILE, table.path.name)
-            rows.append(row._replace(label=ANNOTATED))
+    names = {row.label for row in rows if row.is_event}
+    refuse_joined_labels(names)
+    for row in rows:
+        if row.label.startswith(UNSCORED) and row.label.removeprefix(UNSCORED) not in names:
+            notes.warn("These rows have no effect, because no event has their class: {}.", row.label)
     return rows
 
 
-def read_timed_table(path: Path, mapping: Mapping[str, str], notes: LabelNotes, classes: ClassMap) -> list[Row]:
-    """Read a CSV of time-stamped labels. A table without a column ``path`` must be named after its video.
+def _rows_by_file(rows: Iterable[_Row], index: TableIndex) -> dict[str, list[_Row]]:
+    """Group rows by the file that they name, however they spell its path."""
+    rows_by_path = defaultdict(list)
+    for row in rows:
+        rows_by_path[row.path].append(row)
+
+    rows_by_file: dict[str, list[_Row]] = defaultdict(list)
+    spellings: dict[str, str] = {}
+    problems = []
+    for path, path_rows in rows_by_path.items():
+        file = index.find(path)
+        # A converted copy may have been cut, so the times need not apply to it.
+        suffix = split_suffix(path)[1]
+        if file is None or (suffix in VIDEO_SUFFIXES and suffix != split_suffix(file)[1]):
+            problems.append(f"{path_rows[0].origin}: {missing_video(path, index)}")
+            continue
+        index.refuse_ambiguous([ListedVideo(path, (), (), (path,), path=file)])
+
+        # C:/monday/cam.mp4 and C:/tuesday/cam.mp4 are two recordings, even if only one of them is here.
+        is_exact = index.is_exact(path, file)
+        file = spellings.setdefault(file if is_remote(file) else os.path.realpath(file), file)
+        for other in {row.path for row in rows_by_file[file]}:
+            if not is_exact or index.relocated(other):
+                problems.append(f"{path_rows[0].origin}: {path} and {other} both lead to {file}. Correct their paths.")
+        rows_by_file[file] += path_rows
+    raise_bad_rows(problems)
+    return rows_by_file
+
+
+def missing_video(path: str, index: FileIndex) -> str:
+    """Explain that a path in a table leads to no video."""
+    return (
+        f"there is no video {path} in {', '.join(index.roots)}. Correct its path or remove its rows. If all videos are "
+        "in another folder, pass --videos FOLDER."
+    )
+
+
+def _times_outside(rows: Iterable[_Row], duration: float) -> list[str]:
+    """Describe the rows that do not fit into a video of ``duration`` seconds."""
+    problems: list[str] = []
+    for row in rows:
+        if row.span is None:
+            continue
+        start, end = row.span
+        is_point = row.label != ANNOTATED and start == end <= duration
+        if not (is_point or start < min(end, duration)) or end > duration + END_TOLERANCE_SECONDS:
+            hint = "" if row.has_unit or problems else f" {UNITS_HINT}"
+            problems.append(
+                f"{row.origin}: {row.label} from {start:g} to {end:g} s is empty or falls outside {row.path}, which "
+                f"ends at {duration:.2f} s.{hint}"
+            )
+    return problems
+
+
+def _refuse_minutes(labeled: Iterable[tuple[Recording, Sequence[_Row]]]) -> None:
+    """Refuse times without a unit if they make more sense as minutes: brief events at the very start of each video."""
+    events = []
+    durations = []
+    for recording, rows in labeled:
+        minutes = (1.05 * recording.duration + END_TOLERANCE_SECONDS) / 60
+        for row in rows:
+            if row.span and (row.has_unit or row.span.end > minutes):
+                return
+            if row.span and row.is_event:
+                events.append(row)
+                durations.append(row.span.end - row.span.start)
+    if events and statistics.median(durations) < 1:
+        raise UserError(
+            f"{events[0].origin}: all labels fall within the first 2% of their videos, so their times may not be "
+            "seconds. If they are, call the columns start_s and end_s, and pass `--columns start=start_s,end=end_s`. "
+            f"{UNITS_HINT}"
+        )
+
+
+def _only_value(rows: Sequence[_Row], role: str) -> str:
+    """Return the group or the subset of a recording, and raise ``UserError`` if its rows disagree."""
+    values = sorted({getattr(row, role) for row in rows} - {""})
+    if len(values) > 1:
+        raise UserError(f"{rows[0].origin}: {rows[0].path} is in more than one {role}: {', '.join(values)}.")
+    return values[0] if values else ""
+
+
+def _events(spans: Mapping[str, list[Span]], annotated: Sequence[Span], name: str, notes: LabelNotes) -> list[Event]:
+    """Join the overlapping ``spans`` of each class into events, and cut them to the annotated time."""
+    events = []
+    for label in sorted(spans):
+        merged = merge_spans(set(spans[label]), join_adjacent=False)
+        if len(merged) < len(spans[label]):
+            notes.warn("Events of one class overlap, and are joined: {}.", f"{label} in {name}")
+
+        for span in merged:
+            parts = [Span(max(span.start, start), min(span.end, end)) for start, end in annotated]
+            parts = [part for part in parts if part.start < part.end or part == span]
+            if not parts:
+                place = f"{label} at {span.start:g} s in {name}"
+                notes.warn("Events outside the annotated time are left out: {}.", place)
+            events += [Event(label, *part) for part in dict.fromkeys(parts)]
+    return sorted(events, key=lambda event: event.start)
+
+
+def _recording(name: str, file: str, duration: float, rows: Sequence[_Row], notes: LabelNotes) -> Recording:
+    """Build a recording from its rows. Without a row for ``annotated``, it is annotated from start to end."""
+    annotated = []
+    event_spans = defaultdict(list)
+    unscored_spans = defaultdict(list)
+    for row in rows:
+        if row.span and row.label == ANNOTATED:
+            annotated.append(row.span)
+        elif row.span and row.label.startswith(UNSCORED):
+            unscored_spans[row.label.removeprefix(UNSCORED)].append(row.span)
+        elif row.span and row.is_event:
+            event_spans[row.label].append(row.span)
+
+    subset = _only_value(rows, "subset") or "train"
+    annotated = subtract_spans(annotated or [Span(0.0, duration)], [Span(duration, float("inf"))])
+    if subset == UNLABELED:
+        annotated = []
+    events = _events(event_spans, annotated, name, notes)
+    unscored = {label: merge_spans(spans) for label, spans in sorted(unscored_spans.items())}
+    return Recording(name, file, duration, _only_value(rows, "group"), subset, events, annotated, unscored)
+
+
+def _warn_of_tails(labeled: Iterable[tuple[Recording, Sequence[_Row]]], notes: LabelNotes) -> None:
+    """Warn if the labels of a recording start late or stop early, compared with the gaps between events."""
+    covered = []
+    for recording, rows in labeled:
+        spans = merge_spans(row.span for row in rows if row.span and (row.is_event or row.label == BACKGROUND))
+        if spans and recording.annotated and not any(row.label == ANNOTATED for row in rows):
+            covered.append((recording, spans))
+    # A stretch without events is no surprise if some recording has a longer one between two events.
+    gaps = [later.start - earlier.end for _, spans in covered for earlier, later in itertools.pairwise(spans)]
+    longest_gap = max(gaps, default=0.0)
+
+    message = (
+        "Long stretches count as background: {}. If nobody annotated them, give the annotated span in a row with the "
+        "label `annotated`. Also check that the times are in seconds."
+    )
+    for recording, spans in covered:
+        edges = itertools.chain.from_iterable(spans)
+        longest_interval = max(later - earlier for earlier, later in itertools.pairwise(edges))
+        limit = max(_MIN_TAIL_SECONDS, recording.duration / 5, 3 * longest_interval, longest_gap)
+        place = f"of {recording.duration:.0f} s in {recording.name}"
+        if spans[0].start > limit:
+            notes.warn(message, f"no event before {spans[0].start:.0f} s {place}")
+        if recording.duration - spans[-1].end > limit:
+            notes.warn(message, f"no event after {spans[-1].end:.0f} s {place}")
+
+
+def read_recordings(table: LabelTable, classes: ClassMap, index: TableIndex, notes: LabelNotes) -> list[Recording]:
+    """Read a table with the columns ``path,label,start,end``, and optionally ``group`` and ``subset``.
 
     Args:
-        path: The CSV.
-        mapping: The user's column for each role that was given with ``--columns``.
-        notes: Receives the layout, the role of each column, and warnings.
-        classes: Selects among columns of 0 and 1.
+        table: The table.
+        classes: Selects and renames the labels.
+        index: The videos that its paths may lead to.
+        notes: Collects warnings about likely mistakes.
+
+    Returns:
+        One recording per video, in the order of the table.
+
+    Raises:
+        UserError: If a row is malformed, a video is missing or unreadable, or an event lies outside its video.
     """
-    table = LabelTable(path, mapping, notes, classes=classes)
-    if table.columns.get("group") == "subject" and "subject" not in mapping:
-        table.columns["subject"] = "subject"
-    first_row: Mapping[str, str] = next(csv_rows(path), {})
-    if "path" not in table.columns and any(split_suffix(cell)[1] in VIDEO_SUFFIXES for cell in first_row.values()):
-        raise table.missing("path")
-    _choose_time_columns(table, mapping, notes)
+    rows = _rename_classes(_read_rows(table), classes, notes)
+    _refuse_several_annotators(table)
+    rows_by_file = _rows_by_file(rows, index)
 
-    has_events = "start" in table.columns
-    if not has_events and "end" in table.columns:
-        raise table.missing("start")
-    if not has_events and "time" in table.columns and not table.class_columns:
-        has_events = table.units["time"] != "frames" and not _has_sampled_times(table)
-    if "end" not in table.columns and not table.class_columns:
-        _refuse_start_stop_log(table)
+    labeled = []
+    problems = []
+    names: dict[str, str] = {}
+    for file, probe in probe_durations(list(rows_by_file)).items():
+        file_rows = rows_by_file[file]
+        origin = file_rows[0].origin
+        name = index.relative(file)
+        if not probe.usable or not probe.seconds:
+            reason = probe.problem or "no duration"
+            problems.append(f"{origin}: {name} cannot be used ({reason}). Fix the file, or remove its rows.")
+        elif names.setdefault(video_id(name), name) != name:
+            problems.append(f"{origin}: {name} and {names[video_id(name)]} differ only in their suffix. Rename one.")
+        else:
+            duration = round(probe.start_offset + probe.seconds, 6)
+            problems += _times_outside(file_rows, duration)
+            labeled.append((_recording(name, file, duration, file_rows, notes), file_rows))
+    raise_bad_rows(problems)
 
-    rows = _read_events(table, notes) if has_events else _read_samples(table, notes, classes)
-    return [row._replace(label=BACKGROUND) if row.label == NO_CLASS else row for row in rows]
+    _refuse_minutes(labeled)
+    _warn_of_tails(labeled, notes)
+    return [recording for recording, _ in labeled]

@@ -28,8 +28,8 @@ BACKGROUND_BIASES = (0.0, 1.0, 2.0, 3.0)
 """Candidate offsets for the log-likelihood of background, which is hard to model. Larger offsets give fewer events."""
 CLASS_BIASES = (0.0, 0.25, -0.25, 0.5, -0.5, 1.0, -1.0, 1.5, -1.5, 2.0, -2.0)
 """Candidate offsets for the log-likelihood of a class, which make its predicted total duration match the labels."""
-MIN_BIAS_BOUTS = 8
-"""A class gets an offset only if the inner folds have this many of its bouts."""
+MIN_BIAS_EVENTS = 8
+"""A class gets an offset only if the inner folds have this many of its events."""
 MIN_BIAS_F1 = 0.5
 """A class that is found less reliably gets no offset, which would only make up for its misses with false alarms."""
 MIN_AUXILIARY_GAIN = 0.02
@@ -189,7 +189,7 @@ def _decode_inner_folds(
 def _quality(predicted: np.ndarray, truth: np.ndarray) -> float:
     """Score labels (T, C - 1) by F1@0.5, plus the frame-wise F1, minus the relative error of the classes' durations.
 
-    With a few dozen bouts, F1@0.5 alone is too noisy to choose among many settings, and it tolerates biased totals.
+    With a few dozen events, F1@0.5 alone is too noisy to choose among many settings, and it tolerates biased totals.
     """
     predicted_totals = predicted.sum(axis=0)
     true_totals = truth.sum(axis=0)
@@ -278,7 +278,7 @@ def _score_classes(
 
     Returns:
         The F1@0.5 and the absolute relative error of the total duration, both (len(settings), C - 1), and the number
-        of bouts (C - 1,).
+        of events (C - 1,).
     """
     runs = list(_decode_inner_folds(steps, model, fusion, settings))
     is_known = _join([steps.known_pairs(rows) for rows, _ in runs])
@@ -307,9 +307,9 @@ def _match_durations(
         return fusion
 
     settings = [setting._replace(background_bias=setting.background_bias - bias) for bias in CLASS_BIASES]
-    f1, errors, num_bouts = _score_classes(steps, model, fusion, settings)
+    f1, errors, num_events = _score_classes(steps, model, fusion, settings)
     scores = f1 - errors
-    is_reliable = (num_bouts >= MIN_BIAS_BOUTS) & (f1[0] >= MIN_BIAS_F1)
+    is_reliable = (num_events >= MIN_BIAS_EVENTS) & (f1[0] >= MIN_BIAS_F1)
     biases = np.where(is_reliable, np.take(CLASS_BIASES, scores.argmax(axis=0)), 0)
     if not biases.any():
         return fusion
@@ -318,7 +318,7 @@ def _match_durations(
     bias[:, 1:] += biases.repeat(hmm.PHASES).reshape(len(bias), -1)
     matched = fusion._replace(bias=bias)
     f1, errors, _ = _score_classes(steps, model, matched, [setting])
-    return matched if num_bouts @ (f1[0] - errors[0] - scores[0]) > 0 else fusion
+    return matched if num_events @ (f1[0] - errors[0] - scores[0]) > 0 else fusion
 
 
 def _choose_threshold_weights(

@@ -1,7 +1,7 @@
 """Turn labeled recordings into training samples, and split them for cross-validation.
 
 Each position of the sliding window is one sample, called a step. Arrays have one row per step, with the
-recordings concatenated in order. The label of a step is a state of the hidden Markov model in ``models.hmm`` (see
+recordings concatenated in order. The label of a step is a state of the hidden Markov model in ``inference.hmm`` (see
 docs/method.md).
 """
 
@@ -17,13 +17,12 @@ from flowdistill.fitting.classifiers import heads
 from flowdistill.fitting.classifiers.cross_validation import group_folds
 from flowdistill.fitting.classifiers.targets import NO_FOLD, UNKNOWN, Split, Splits, Targets, one_hot
 from flowdistill.fitting.classifiers.trees import fit_trees
-from flowdistill.fitting.recordings.sampling import NO_BOUT, calibration_weights, sample_steps
+from flowdistill.fitting.labels.manifest import listed_recordings
+from flowdistill.fitting.recordings.sampling import NO_EVENT, calibration_weights, sample_steps
 from flowdistill.frames.reader import MAX_MISSING_FRACTION, missing_fraction
 from flowdistill.frames.views import PAIRS_PER_STEP, STEPS_PER_WINDOW, pair_times, step_times
 from flowdistill.inference import hmm
-from flowdistill.labels.listing import listed_recordings
 from flowdistill.runs.spec import CHANGED_PIXELS, FitSpec
-from flowdistill.temporal.colors import class_colors
 from flowdistill.temporal.events import Event, active, is_multi_label, known, point_classes, widen_points
 from flowdistill.temporal.segmentation import segments
 from flowdistill.temporal.timeline import Timeline
@@ -33,8 +32,8 @@ from pipeline_lib.datasets.reserved_labels import BACKGROUND
 from pipeline_lib.utils.errors import TooFewLabels, UserError, first_few
 
 NUM_INNER_FOLDS = 3
-_SINGLE_FOLD_BOUTS = 500
-"""A training set with thousands of bouts has a single inner fold, which holds about this many of them."""
+_SINGLE_FOLD_EVENTS = 500
+"""A training set with thousands of events has a single inner fold, which holds about this many of them."""
 GAP_STEPS = 2 * max(hmm.OFFSETS) + STEPS_PER_WINDOW
 """The gap between training and held-out steps in a split by time. It keeps their windows from sharing frames."""
 
@@ -45,7 +44,6 @@ class Steps:
     Attributes:
         fps: Steps per second.
         recordings: The decodable recordings by id. ``timings`` and ``rows`` have the same keys.
-        originals: All recordings by id, with their original labels, in which point events have not been widened.
         manifest: The manifest row of each decodable recording.
         classes: ``background``, then the classes of events.
         point_classes: The classes without a duration. In ``recordings``, their events last one step per phase.
@@ -61,7 +59,6 @@ class Steps:
         self._store = store
         self.fps = STEPS_PER_WINDOW / spec.window
         listed = listed_recordings(spec.manifest)
-        self.originals = listed
         self.point_classes = tuple(point_classes(listed.values()))
         listed = {id: widen_points(recording, hmm.PHASES / self.fps) for id, recording in listed.items()}
         self.recordings = {id: recording for id, recording in listed.items() if id not in store.rejected}
@@ -115,12 +112,6 @@ class Steps:
         """Return which event classes are annotated in each frame pair of ``rows``, as bool (4 · len(rows), C - 1)."""
         is_known = np.broadcast_to(self.targets.states[rows] != UNKNOWN, (len(rows), len(self.classes) - 1))
         return is_known.repeat(PAIRS_PER_STEP, axis=0)
-
-    @property
-    def colors(self) -> tuple[str, ...]:
-        """The color of each class of events."""
-        colors = class_colors(self.classes) | next(iter(self.recordings.values())).colors
-        return tuple(colors[label] for label in self.classes[1:])
 
     def _states(self, events: Sequence[Event], times: np.ndarray) -> np.ndarray:
         """Return the states (T, G) of the steps of one recording."""
@@ -177,17 +168,17 @@ class Steps:
             )
 
         label_sets = np.unique(self._event_classes(rows), axis=0, return_inverse=True)[1].ravel()
-        bouts = self._bouts(rows)
+        events = self._event_numbers(rows)
         head_weights = np.zeros(len(train))
-        head_weights[rows] = sample_steps(label_sets, bouts, class_weights, partial(self._event_scores, rows))
+        head_weights[rows] = sample_steps(label_sets, events, class_weights, partial(self._event_scores, rows))
 
         if np.count_nonzero(head_weights) <= heads.MAX_DUAL_SAMPLES:
             folds = self._inner_folds(train, NUM_INNER_FOLDS)
         else:
             # This many samples need the linear-time solver, which fits a single inner fold.
-            folds = self._inner_folds(train, max(NUM_INNER_FOLDS, bouts.max() // _SINGLE_FOLD_BOUTS))
-            bout_folds = folds[rows[bouts != NO_BOUT]]
-            sizes = np.bincount(bout_folds[bout_folds != NO_FOLD], minlength=1)
+            folds = self._inner_folds(train, max(NUM_INNER_FOLDS, events.max() // _SINGLE_FOLD_EVENTS))
+            event_folds = folds[rows[events != NO_EVENT]]
+            sizes = np.bincount(event_folds[event_folds != NO_FOLD], minlength=1)
             filled = np.flatnonzero(sizes)
             typical = filled[sizes[filled].argsort(kind="stable")[(len(filled) - 1) // 2]] if len(filled) else 0
             folds = np.where(folds == typical, 0, NO_FOLD)
@@ -202,14 +193,14 @@ class Steps:
         """Return the class (len(rows), G) in each chain, which is 0 for background and for unknown states."""
         return self.targets.classes_of(self.targets.states[rows]).clip(min=0)
 
-    def _bouts(self, rows: np.ndarray) -> np.ndarray:
-        """Return the number of the bout that each of the ascending ``rows`` lies in, or ``NO_BOUT`` for background."""
+    def _event_numbers(self, rows: np.ndarray) -> np.ndarray:
+        """Return the number of the event that each of the ascending ``rows`` lies in, or else ``NO_EVENT``."""
         states = self.targets.states[rows]
         continues = (np.diff(rows) == 1) & (np.diff(self.targets.videos[rows]) == 0)
-        # Within a bout, the classes stay the same and their phases never go back.
+        # Within an event, the classes stay the same and their phases never go back.
         continues &= ((np.diff(self._event_classes(rows), axis=0) == 0) & (np.diff(states, axis=0) >= 0)).all(axis=1)
         has_event = (states > 0).any(axis=1)
-        return np.where(has_event, np.cumsum(has_event & np.append(True, ~continues)) - 1, NO_BOUT)
+        return np.where(has_event, np.cumsum(has_event & np.append(True, ~continues)) - 1, NO_EVENT)
 
     def _event_scores(self, rows: np.ndarray, weights: np.ndarray) -> np.ndarray:
         """Score how much each of ``rows`` resembles an event, with trees fitted to the rows that have a weight."""

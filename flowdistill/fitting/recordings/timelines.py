@@ -5,7 +5,7 @@ chooses how to decode their scores (``postprocessing``), and scores the held-out
 """
 
 import itertools
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import NamedTuple
 
@@ -19,26 +19,19 @@ from flowdistill.fitting.classifiers import heads
 from flowdistill.fitting.classifiers.cross_validation import SplitModel, cross_validate, view_weights
 from flowdistill.fitting.classifiers.familiarity import fit_detectors
 from flowdistill.fitting.classifiers.targets import Split, Splits, evenly_spaced
-from flowdistill.fitting.extension import Extension
 from flowdistill.fitting.recordings.postprocessing import Decoder, choose_decoder
 from flowdistill.fitting.recordings.steps import Steps, split_steps
 from flowdistill.fitting.timeline_report import HeldOutSpan, summarize, timelines_report
 from flowdistill.frames.views import PAIRS_PER_STEP
 from flowdistill.inference import hmm
 from flowdistill.runs.spec import CHANGED_PIXELS, FitSpec
-from flowdistill.runs.timeline_table import timelines_table
-from flowdistill.temporal.agreement_scores import SPLIT_BY_TIME
 from flowdistill.temporal.events import (
     Span,
     active,
     known,
-    unassisted,
-    widen_points,
 )
 from flowdistill.temporal.timeline import Timeline
 from pipeline_lib.artifacts.progress import Progress
-from pipeline_lib.utils.errors import TooFewLabels
-from pipeline_lib.utils.paths import stored_path
 
 _SCREENING_REFERENCES = 100
 
@@ -125,21 +118,18 @@ def _timelines(steps: Steps, probabilities: np.ndarray, familiarity: np.ndarray)
             start=steps.timings[id].start,
             multi_label=steps.multi_label,
             point_classes=steps.point_classes,
-            colors=steps.colors,
-            region=recording.region.name if recording.region else "",
             missing=tuple(itertools.starmap(Span, steps.timings[id].missing)),
         )
     return timelines
 
 
 def _comparisons(steps: Steps, splits: Splits, timelines: Mapping[str, Timeline]) -> list[HeldOutSpan]:
-    """Align the held-out predictions with the labels, frame by frame, for each hand-coded span."""
+    """Align the held-out predictions with the labels, frame by frame, for each annotated span."""
     is_evaluated = np.any([split.held_out for split in splits.evaluated], axis=0) & steps.targets.is_labeled
     comparisons = []
-    for id in steps.recordings:
+    for id, recording in steps.recordings.items():
         if not is_evaluated[steps.rows[id]].any():
             continue
-        recording = widen_points(unassisted(steps.originals[id]), hmm.PHASES / steps.fps)
         timing = steps.timings[id]
         predicted = timelines[id].resample(timing.fps, timing.duration)
         truth = replace(
@@ -152,40 +142,17 @@ def _comparisons(steps: Steps, splits: Splits, timelines: Mapping[str, Timeline]
                 comparisons.append(
                     HeldOutSpan(id, recording.group, cropped, truth.crop(span), is_known, steps.point_classes)
                 )
-
-    if not comparisons:
-        raise TooFewLabels(
-            "Accepted suggestions cannot be used to evaluate a model, and no held-out time was coded without them. "
-            "Code part of a recording by hand, and mark it as done."
-        )
     return comparisons
 
 
-def _folds(steps: Steps, splits: Splits, is_split_by_time: bool) -> dict[str, int]:
-    """Return the index of the split that holds out each recording, by the recording's title."""
-    is_held_out = np.array([split.held_out for split in splits.all])
-    folds = {}
-    for id, recording in steps.recordings.items():
-        fold = int(is_held_out[:, steps.rows[id]].any(axis=1).argmax())
-        folds[recording.title] = SPLIT_BY_TIME if is_split_by_time and fold < len(splits.folds) else fold
-    return folds
-
-
-def _frame_timelines(steps: Steps, timelines: Mapping[str, Timeline]) -> Iterator[Timeline | None]:
-    """Yield the prediction for each recording with one row per frame, or None if it has none."""
-    for id in steps.originals:
-        if id in timelines:
-            yield timelines[id].resample(steps.timings[id].fps, steps.timings[id].duration)
-        else:
-            yield None
-
-
-def fit_timelines(spec: FitSpec, extension: Extension) -> Fitted:
+def fit_timelines(spec: FitSpec) -> Fitted:
     """Train and evaluate an event detector on the cached features.
 
     Args:
         spec: The labeled videos and the encoders.
-        extension: Compares the predicted bouts with the hand coding.
+
+    Raises:
+        TooFewLabels: If no model can be both trained and evaluated.
     """
     store = FeatureStore(spec)
     steps = Steps(spec, store)
@@ -198,19 +165,16 @@ def fit_timelines(spec: FitSpec, extension: Extension) -> Fitted:
     config, tensors = assemble_model(
         spec, models[splits.final], decoder.fusion, store, steps.classes, thresholds, extra
     )
-    config = config.model_copy(update={"point_classes": steps.point_classes, "colors": steps.colors})
+    config = config.model_copy(update={"point_classes": steps.point_classes})
     tensors |= decoder.tensors()
 
     comparisons = _comparisons(steps, splits, timelines)
-    trained_on = [one.title for id, one in steps.recordings.items() if splits.final.train[steps.rows[id]].any()]
     results = replace(
         summarize(comparisons, _comparisons(steps, splits, baselines)),
         held_out=splits.held_out,
         num_folds=len(splits.folds),
         is_split_by_time=is_split_by_time and splits.held_out == "folds",
-        num_train=len(trained_on),
-        trained_on=trained_on,
-        folds=_folds(steps, splits, is_split_by_time),
+        num_train=sum(bool(splits.final.train[rows].any()) for rows in steps.rows.values()),
         classes=steps.classes,
         backbone=spec.backbone,
         rejected=store.rejected,
@@ -220,15 +184,4 @@ def fit_timelines(spec: FitSpec, extension: Extension) -> Fitted:
         learns_order=decoder.learns_order,
         threshold_weights=dict(zip(steps.classes[1:], decoder.threshold_weights.tolist(), strict=True)),
     )
-    study = extension.measures(spec.manifest, steps.classes[1:], _frame_timelines(steps, timelines), results)
-    agreement = [one for one in study.agreements("predicted") if one.label in steps.classes]
-    results = replace(results, agreement=tuple(agreement))
-    config = config.model_copy(update={"agreement": results.agreement})
-    report = timelines_report(results, comparisons, study, spec.manifest)
-
-    stored = []
-    for id, timeline in timelines.items():
-        observation = steps.originals[id].observation
-        files = tuple(stored_path(file, spec.run) for file in observation.files)
-        stored.append(replace(timeline, observation=replace(observation, files=files)))
-    return Fitted(config, tensors, results, timelines_table(stored), report)
+    return Fitted(config, tensors, results, list(timelines.values()), timelines_report(results, comparisons, spec))
