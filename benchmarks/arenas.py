@@ -15,7 +15,7 @@ import cv2
 import numpy as np
 import pandas as pd
 
-from flowdistill.temporal.events import Span, merge_spans
+from flowdistill.inference.events import Span, merge_spans
 
 FPS = 12.5
 HEIGHT = 240

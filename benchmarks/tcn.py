@@ -19,8 +19,8 @@ from torch import Tensor, nn
 
 from flowdistill.frames.sliding_windows import VideoReader
 from flowdistill.inference.hmm import posterior
-from flowdistill.temporal.segmentation import segmental_f1
-from flowdistill.temporal.timeline import Timeline
+from flowdistill.inference.segmentation import segmental_f1
+from flowdistill.inference.timeline import Timeline
 from pipeline_lib.config.data import FrameFormat
 
 FPS = 2

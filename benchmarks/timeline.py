@@ -33,23 +33,23 @@ import pandas as pd
 from accuracy import FLOWDISTILL, MEDIA, folds_table
 from arenas import VARIANTS
 from common import emit, log
-from tcn import predict_held_out
-
 from flowdistill.api.runs import open_run
-from flowdistill.encoders.base import limited_threads
-from flowdistill.fitting.evaluation import read_results
 from flowdistill.fitting.history import current_model
-from flowdistill.fitting.recordings import sampling
-from flowdistill.fitting.recordings.timelines import fit_timelines
-from flowdistill.frames.sliding_windows import VideoReader
-from flowdistill.runs.layout import FUSION_PREDICTIONS, RunLayout
-from flowdistill.runs.options import path_resolver
 from flowdistill.runs.timeline_table import read_timelines
 from flowdistill.study.extension import StudyExtension
 from flowdistill.study.measures.icc import intraclass_correlation
-from flowdistill.temporal.events import Event, Span, active, merge_spans, subtract_spans
-from flowdistill.temporal.segmentation import OVERLAPS, edit_score, segmental_f1, segments
-from flowdistill.temporal.timeline import Timeline
+from tcn import predict_held_out
+
+from flowdistill.encoders.base import limited_threads
+from flowdistill.fitting.evaluation import read_results
+from flowdistill.fitting.recordings import sampling
+from flowdistill.fitting.recordings.timelines import fit_timelines
+from flowdistill.frames.sliding_windows import VideoReader
+from flowdistill.inference.events import Event, Span, active, merge_spans, subtract_spans
+from flowdistill.inference.segmentation import OVERLAPS, edit_score, segmental_f1, segments
+from flowdistill.inference.timeline import Timeline
+from flowdistill.runs.layout import FUSION_PREDICTIONS, RunLayout
+from flowdistill.runs.options import path_resolver
 from pipeline_lib.datasets.reserved_labels import ANNOTATED, BACKGROUND
 
 RECORDINGS = {

@@ -18,8 +18,8 @@ from pipeline_lib.utils.storage import as_path
 
 if TYPE_CHECKING:
     from flowdistill.inference.predictor import Predictor
+    from flowdistill.inference.timeline import Timeline
     from flowdistill.inference.timeline_files import Writer
-    from flowdistill.temporal.timeline import Timeline
 
 _model_option = partial(Option, rich_help_panel="Pretrained models and experiments")
 _clip_option = partial(Option, rich_help_panel="Clips")

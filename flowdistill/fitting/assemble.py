@@ -13,8 +13,8 @@ from flowdistill.fitting.classifiers.cross_validation import HeadKey, SplitModel
 from flowdistill.fitting.classifiers.familiarity import fit_detectors
 from flowdistill.fitting.classifiers.targets import evenly_spaced
 from flowdistill.fitting.evaluation import FitEvaluation
+from flowdistill.inference.timeline import Timeline
 from flowdistill.runs.spec import FeatureSpec, FitSpec, FusedConfig
-from flowdistill.temporal.timeline import Timeline
 from pipeline_lib.loading.training_clips import summarize_clips
 
 _MAX_TIMED_VIDEOS = 3000

@@ -10,8 +10,8 @@ import pandas as pd
 from markupsafe import Markup
 
 from flowdistill.fitting.evaluation import FitEvaluation
+from flowdistill.inference.events import list_spans
 from flowdistill.runs.spec import FitSpec
-from flowdistill.temporal.events import list_spans
 from pipeline_lib.manifest.summarize import findings_html, read_findings
 from pipeline_lib.metrics.intervals import Interval
 from pipeline_lib.report.parts import SummaryTile, split_tile, verdict_tile

@@ -9,9 +9,7 @@ import numpy as np
 
 from flowdistill.fitting.evaluation import FitEvaluation
 from flowdistill.fitting.report import page_context
-from flowdistill.inference.timeline_files import render_events
-from flowdistill.runs.spec import FitSpec
-from flowdistill.temporal.segmentation import (
+from flowdistill.inference.segmentation import (
     OVERLAPS,
     Matches,
     edit_score,
@@ -19,7 +17,9 @@ from flowdistill.temporal.segmentation import (
     match_segments,
     segments,
 )
-from flowdistill.temporal.timeline import Timeline
+from flowdistill.inference.timeline import Timeline
+from flowdistill.inference.timeline_files import render_events
+from flowdistill.runs.spec import FitSpec
 from pipeline_lib.datasets.reserved_labels import BACKGROUND
 from pipeline_lib.metrics.intervals import bootstrap
 from pipeline_lib.utils.errors import TooFewLabels

@@ -41,10 +41,10 @@ from flowdistill.inference import hmm
 from flowdistill.inference.averaging import to_probabilities
 from flowdistill.inference.limits import Limits, VideoProperties
 from flowdistill.inference.prediction import Prediction
+from flowdistill.inference.timeline import Timeline
 from flowdistill.inference.timelines import frame_timeline
 from flowdistill.inference.video import Stream, newest
 from flowdistill.runs.layout import RunLayout
-from flowdistill.temporal.timeline import Timeline
 from pipeline_lib.artifacts.checksums import digest
 from pipeline_lib.config.data import FrameFormat
 from pipeline_lib.config.experiments import EvalConfig

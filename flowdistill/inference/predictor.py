@@ -18,10 +18,12 @@ from flowdistill.frames.sliding_windows import VideoReader, describe_missing
 from flowdistill.frames.views import STEPS_PER_WINDOW
 from flowdistill.inference.adapters import Adapter, EventAdapter
 from flowdistill.inference.averaging import average_members
+from flowdistill.inference.events import list_spans, total_seconds
 from flowdistill.inference.export import LoadedWeights, export_model
 from flowdistill.inference.gradcam import GradCam, Over, grad_cam
 from flowdistill.inference.limits import Limits, VideoProperties, WarningSummary
 from flowdistill.inference.prediction import Prediction
+from flowdistill.inference.timeline import Timeline
 from flowdistill.inference.timelines import window_timeline
 from flowdistill.inference.video import (
     Source,
@@ -36,8 +38,6 @@ from flowdistill.inference.video import (
     video_name,
     watch,
 )
-from flowdistill.temporal.events import list_spans, total_seconds
-from flowdistill.temporal.timeline import Timeline
 from pipeline_lib.artifacts.checksums import digest
 from pipeline_lib.artifacts.progress import Progress
 from pipeline_lib.config.experiments import EvalConfig

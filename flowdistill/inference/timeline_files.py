@@ -14,8 +14,8 @@ from markupsafe import Markup
 from PIL import Image, ImageDraw, ImageFont
 
 from flowdistill.frames.sliding_windows import VideoReader
-from flowdistill.temporal.events import Event
-from flowdistill.temporal.timeline import Timeline
+from flowdistill.inference.events import Event
+from flowdistill.inference.timeline import Timeline
 from pipeline_lib.artifacts.atomic import atomic_path
 from pipeline_lib.config.data import FrameFormat
 from pipeline_lib.datasets.reserved_labels import BACKGROUND

@@ -9,10 +9,10 @@ import numpy as np
 from flowdistill.frames.durations import is_damaged
 from flowdistill.frames.reader import MIN_GAP_SECONDS
 from flowdistill.frames.sliding_windows import Timing
+from flowdistill.inference.events import Span
 from flowdistill.inference.limits import SEPARATOR
 from flowdistill.inference.prediction import Prediction
-from flowdistill.temporal.events import Span
-from flowdistill.temporal.timeline import Timeline
+from flowdistill.inference.timeline import Timeline
 from pipeline_lib.utils.errors import UserError
 
 

@@ -8,13 +8,13 @@ from pathlib import Path
 
 import av
 import numpy as np
+from flowdistill.labels import scan
+from flowdistill.study.extension import StudyExtension
+from flowdistill.study.review.session import Session
 
 from flowdistill.fitting.arguments import PendingSources
 from flowdistill.fitting.run_folder import RunState
-from flowdistill.labels import scan
 from flowdistill.runs.spec import FitSpec
-from flowdistill.study.extension import StudyExtension
-from flowdistill.study.review.session import Session
 from pipeline_lib.utils.paths import absolute_path
 
 SECONDS = 12

@@ -6,10 +6,10 @@ import numpy as np
 import pandas as pd
 import scipy.sparse
 import torch
+from flowdistill.runs.dataset import FitDataset
 
 from flowdistill.encoders.base import encoder_record
 from flowdistill.fitting.clips import ClipModels, LabeledVideos
-from flowdistill.runs.dataset import FitDataset
 from flowdistill.runs.spec import EncoderOptions, FeatureSpec, FitSpec, Footage, HeadOptions
 from pipeline_lib.artifacts.checksums import file_digest
 from pipeline_lib.config.data import FrameFormat

@@ -8,6 +8,7 @@ from typing import Any
 
 import numpy as np
 import pandas as pd
+from flowdistill.study.extension import StudyExtension
 from small_fit import write_video
 
 from flowdistill.encoders.base import encoder_code
@@ -19,7 +20,6 @@ from flowdistill.fitting.run_folder import infer_dataset, make_spec
 from flowdistill.frames.sliding_windows import Timing
 from flowdistill.runs.options import FitOptions
 from flowdistill.runs.spec import EncoderRecord, FeatureRequest, FeatureSpec, FitSpec, HeadOptions
-from flowdistill.study.extension import StudyExtension
 
 SECONDS = 60
 FEATURE = FeatureSpec(

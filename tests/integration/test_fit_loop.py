@@ -15,6 +15,8 @@ import numpy as np
 import pandas as pd
 import psutil
 import pytest
+from flowdistill.fitting.history import saved_models
+from flowdistill.fitting.status import read_fit_status
 from model_card import run_script
 from sklearn.linear_model import RidgeClassifier
 from small_fit import CLASSES, flowdistill, square_frames, write_clips, write_video
@@ -22,8 +24,6 @@ from tiny_backbones import tiny_backbone
 
 from flowdistill import FitResult, RunFeatures, fit, load_model
 from flowdistill.__main__ import main
-from flowdistill.fitting.history import saved_models
-from flowdistill.fitting.status import read_fit_status
 from flowdistill.runs.options import read_options
 
 FIT = ("fit", "my clips", "-o", "my run", "--backbone", "none")

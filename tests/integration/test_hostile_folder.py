@@ -13,12 +13,12 @@ import numpy as np
 import pandas as pd
 import pytest
 import yaml
+from flowdistill.study.review.session import Session
 from small_fit import square_frames, write_video
 
 from flowdistill import UserError, fit
 from flowdistill.__main__ import main
 from flowdistill.runs.layout import HEADER
-from flowdistill.study.review.session import Session
 
 pytestmark = pytest.mark.slow
 

@@ -21,6 +21,10 @@ from unittest.mock import patch
 import numpy as np
 import pandas as pd
 import pytest
+from flowdistill.api import fit as api
+from flowdistill.study.extension import StudyExtension
+from flowdistill.study.review.session import Session
+from flowdistill.temporal.regions import parse_regions
 from hypothesis import HealthCheck, Phase, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import (
@@ -37,16 +41,12 @@ from small_fit import write_video
 
 from flowdistill import FitResult, RunFeatures, UserError, fit, load_model
 from flowdistill.__main__ import main
-from flowdistill.api import fit as api
 from flowdistill.encoders import rows
 from flowdistill.fitting import arguments, history, train
 from flowdistill.fitting.arguments import PendingSources
 from flowdistill.fitting.features import embed
 from flowdistill.fitting.recordings import timelines
 from flowdistill.runs.spec import encoder_names
-from flowdistill.study.extension import StudyExtension
-from flowdistill.study.review.session import Session
-from flowdistill.temporal.regions import parse_regions
 from pipeline_lib.artifacts import atomic, fingerprint
 from pipeline_lib.artifacts.provenance import read_metadata
 

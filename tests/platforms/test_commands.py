@@ -29,6 +29,10 @@ from desktop import (
     printed_url,
     wait_until,
 )
+from flowdistill.fitting.history import saved_models
+from flowdistill.fitting.status import read_fit_status
+from flowdistill.study.review.server import create_app
+from flowdistill.study.review.session import Session
 from small_fit import CLASSES, square_frames, write_clips, write_video
 from study_files import coded_bouts, refit
 from tiny_backbones import tiny_backbone
@@ -36,11 +40,7 @@ from tiny_backbones import tiny_backbone
 import flowdistill
 from flowdistill.__main__ import main
 from flowdistill.fitting.features.extract import MIN_WORK_PER_PROCESS
-from flowdistill.fitting.history import saved_models
-from flowdistill.fitting.status import read_fit_status
 from flowdistill.runs.options import read_options, write_options
-from flowdistill.study.review.server import create_app
-from flowdistill.study.review.session import Session
 
 pytestmark = [
     pytest.mark.slow,

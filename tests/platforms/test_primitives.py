@@ -11,11 +11,11 @@ from pathlib import Path
 import psutil
 import pytest
 from desktop import has_exited, in_terminal, only_on_windows, open_in_excel, press_ctrl_c, wait_until
+from flowdistill.temporal.regions import names_video
 from hostile_decoder import hostile_probe
 from small_fit import square_frames, write_video
 
 from flowdistill.__main__ import main
-from flowdistill.temporal.regions import names_video
 from pipeline_lib.artifacts.atomic import write_bytes
 from pipeline_lib.artifacts.locks import LockHeldError, artifact_lock
 from pipeline_lib.datasets.matching import FileIndex

@@ -8,13 +8,13 @@ import numpy as np
 import pandas as pd
 import pytest
 from desktop import feature_files, in_terminal, printed_url
+from flowdistill.fitting.history import saved_models
+from flowdistill.study.review.session import Session
 from playwright.sync_api import sync_playwright
 from small_fit import write_clips
 
 import flowdistill
 from flowdistill.__main__ import main
-from flowdistill.fitting.history import saved_models
-from flowdistill.study.review.session import Session
 
 # This is the path of the launcher that wine.sh creates.
 WINE = os.environ.get("PIPELINE_WINE", "")

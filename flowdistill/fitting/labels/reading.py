@@ -8,8 +8,8 @@ from pathlib import Path
 from typing import Any
 
 from flowdistill.fitting.labels.event_table import missing_video, read_recordings
+from flowdistill.inference.events import Recording
 from flowdistill.runs.options import FitOptions
-from flowdistill.temporal.events import Recording
 from pipeline_lib.config.data import DatasetConfig
 from pipeline_lib.config.errors import parsed
 from pipeline_lib.datasets.annotation_files import all_sources, raise_bad_rows, read_listing

@@ -8,7 +8,7 @@ from copy import deepcopy
 from pathlib import Path
 
 from flowdistill.fitting.labels.reading import Labels
-from flowdistill.temporal.events import (
+from flowdistill.inference.events import (
     Recording,
     Span,
     is_multi_label,

@@ -19,8 +19,8 @@ from flowdistill.fitting.classifiers.thresholds import Thresholds, binary_kappa,
 from flowdistill.fitting.recordings.steps import Steps
 from flowdistill.frames.views import PAIRS_PER_STEP
 from flowdistill.inference import hmm
+from flowdistill.inference.segmentation import segmental_f1, segments
 from flowdistill.runs.spec import FeatureSpec
-from flowdistill.temporal.segmentation import segmental_f1, segments
 
 EVIDENCE_SCALES = (0.5, 0.8, 0.3, 1.2, 0.15, 2.0, 4.0)
 """Candidate scales of the log-likelihoods, which compensate for correlated steps. Smaller scales smooth more."""

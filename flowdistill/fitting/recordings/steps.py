@@ -22,10 +22,10 @@ from flowdistill.fitting.recordings.sampling import NO_EVENT, calibration_weight
 from flowdistill.frames.reader import MAX_MISSING_FRACTION, missing_fraction
 from flowdistill.frames.views import PAIRS_PER_STEP, STEPS_PER_WINDOW, pair_times, step_times
 from flowdistill.inference import hmm
+from flowdistill.inference.events import Event, active, is_multi_label, known, point_classes, widen_points
+from flowdistill.inference.segmentation import segments
+from flowdistill.inference.timeline import Timeline
 from flowdistill.runs.spec import CHANGED_PIXELS, FitSpec
-from flowdistill.temporal.events import Event, active, is_multi_label, known, point_classes, widen_points
-from flowdistill.temporal.segmentation import segments
-from flowdistill.temporal.timeline import Timeline
 from pipeline_lib.artifacts.layout import MANIFEST
 from pipeline_lib.artifacts.tables import read_table
 from pipeline_lib.datasets.reserved_labels import BACKGROUND

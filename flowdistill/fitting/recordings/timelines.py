@@ -24,13 +24,13 @@ from flowdistill.fitting.recordings.steps import Steps, split_steps
 from flowdistill.fitting.timeline_report import HeldOutSpan, summarize, timelines_report
 from flowdistill.frames.views import PAIRS_PER_STEP
 from flowdistill.inference import hmm
-from flowdistill.runs.spec import CHANGED_PIXELS, FitSpec
-from flowdistill.temporal.events import (
+from flowdistill.inference.events import (
     Span,
     active,
     known,
 )
-from flowdistill.temporal.timeline import Timeline
+from flowdistill.inference.timeline import Timeline
+from flowdistill.runs.spec import CHANGED_PIXELS, FitSpec
 from pipeline_lib.artifacts.progress import Progress
 
 _SCREENING_REFERENCES = 100

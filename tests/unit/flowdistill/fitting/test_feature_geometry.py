@@ -3,6 +3,7 @@
 import numpy as np
 import pytest
 import torch
+from flowdistill.study.review.selection import PENALTY, leave_one_out, project
 from scipy.spatial.distance import cdist, pdist
 from sklearn.linear_model import Ridge
 from synthetic_features import SyntheticFeatures
@@ -10,7 +11,6 @@ from synthetic_features import SyntheticFeatures
 from flowdistill.encoders.fitted_model import Familiarity
 from flowdistill.encoders.scene import SceneEncoder
 from flowdistill.runs.spec import EncoderOptions, HeadOptions
-from flowdistill.study.review.selection import PENALTY, leave_one_out, project
 
 TARGETS = np.eye(2, dtype=bool)[[0] * 6 + [1] * 2]
 

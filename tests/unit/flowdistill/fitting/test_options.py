@@ -8,21 +8,21 @@ import numpy as np
 import pandas as pd
 import pytest
 import yaml
-from small_fit import write_clips, write_video
-
-from flowdistill import DataWarning, UserError, fit
 from flowdistill.api.runs import open_run
-from flowdistill.fitting.arguments import PendingSources
 from flowdistill.fitting.known_videos import find_labels
-from flowdistill.fitting.run_folder import RunState, infer_dataset, is_up_to_date
 from flowdistill.fitting.status import read_fit_status
 from flowdistill.labels.listing import listed_recordings
-from flowdistill.runs.layout import RunLayout
-from flowdistill.runs.options import LAST_COMMIT_WITH_EDIT_LOG, FitOptions, LastFit, read_options, write_options
-from flowdistill.runs.spec import FitSpec
 from flowdistill.study.extension import StudyExtension
 from flowdistill.study.review.session import Session
 from flowdistill.temporal.regions import parse_regions, read_regions, write_regions
+from small_fit import write_clips, write_video
+
+from flowdistill import DataWarning, UserError, fit
+from flowdistill.fitting.arguments import PendingSources
+from flowdistill.fitting.run_folder import RunState, infer_dataset, is_up_to_date
+from flowdistill.runs.layout import RunLayout
+from flowdistill.runs.options import LAST_COMMIT_WITH_EDIT_LOG, FitOptions, LastFit, read_options, write_options
+from flowdistill.runs.spec import FitSpec
 from pipeline_lib.artifacts.atomic import write_bytes
 
 # These datasets are tiny on purpose.

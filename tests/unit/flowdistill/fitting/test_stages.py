@@ -12,11 +12,14 @@ import psutil
 import pytest
 import simplejpeg
 import torch
+from flowdistill.api.runs import open_run
+from flowdistill.fitting.status import clear_fit_status, read_fit_status
+from flowdistill.study.extension import StudyExtension
+from flowdistill.temporal.agreement_scores import Agreement
 from small_fit import square_frames, write_clips, write_video
 from synthetic_features import motion_spec
 
 from flowdistill import FitResult, RunFeatures, fit, load_model
-from flowdistill.api.runs import open_run
 from flowdistill.encoders.rows import BLOCK_ROWS, RowWriter
 from flowdistill.encoders.store import FeatureStore
 from flowdistill.fitting import history
@@ -36,11 +39,8 @@ from flowdistill.fitting.report import (
     write_held_out,
 )
 from flowdistill.fitting.run_folder import infer_dataset, is_up_to_date
-from flowdistill.fitting.status import clear_fit_status, read_fit_status
 from flowdistill.runs.options import FitOptions
 from flowdistill.runs.spec import FeatureRequest
-from flowdistill.study.extension import StudyExtension
-from flowdistill.temporal.agreement_scores import Agreement
 from pipeline_lib.artifacts.checksums import write_checked_json
 from pipeline_lib.artifacts.layout import SUMMARY
 from pipeline_lib.artifacts.provenance import artifact_digest, read_metadata

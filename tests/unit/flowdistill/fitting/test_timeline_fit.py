@@ -6,6 +6,10 @@ import numpy as np
 import pandas as pd
 import pytest
 import torch
+from flowdistill.study.codings.store import CodingStore
+from flowdistill.study.extension import StudyExtension
+from flowdistill.study.review.recordings_view import Recordings
+from flowdistill.temporal.colors import PALETTE
 from synthetic_recordings import FEATURE, events, fit, write_run
 
 from flowdistill.encoders import base
@@ -15,10 +19,6 @@ from flowdistill.fitting.assemble import Fitted
 from flowdistill.fitting.recordings.sampling import sample_steps
 from flowdistill.fitting.recordings.timelines import fit_timelines
 from flowdistill.inference import hmm
-from flowdistill.study.codings.store import CodingStore
-from flowdistill.study.extension import StudyExtension
-from flowdistill.study.review.recordings_view import Recordings
-from flowdistill.temporal.colors import PALETTE
 from pipeline_lib.artifacts import fingerprint
 
 

@@ -4,6 +4,9 @@ from dataclasses import replace
 
 import numpy as np
 import pytest
+from flowdistill.study.measures.ethogram import Ethogram, RaterPair
+from flowdistill.study.measures.rater_comparison import Raters, compare_raters
+from flowdistill.study.measures.results import StudyResults
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from scipy.optimize import linear_sum_assignment
@@ -11,12 +14,9 @@ from scipy.optimize import linear_sum_assignment
 from flowdistill.fitting import timeline_report
 from flowdistill.fitting.report import table
 from flowdistill.fitting.timeline_report import HeldOutSpan, summarize
-from flowdistill.study.measures.ethogram import Ethogram, RaterPair
-from flowdistill.study.measures.rater_comparison import Raters, compare_raters
-from flowdistill.study.measures.results import StudyResults
-from flowdistill.temporal.events import Span
-from flowdistill.temporal.segmentation import OVERLAPS, edit_score, match_points, segmental_f1, segments
-from flowdistill.temporal.timeline import Timeline
+from flowdistill.inference.events import Span
+from flowdistill.inference.segmentation import OVERLAPS, edit_score, match_points, segmental_f1, segments
+from flowdistill.inference.timeline import Timeline
 from pipeline_lib.artifacts.checksums import write_checked_json
 from pipeline_lib.artifacts.layout import SUMMARY
 from pipeline_lib.metrics.intervals import bootstrap

@@ -15,7 +15,7 @@ import flowdistill
 from flowdistill.encoders.fitted_model import _TreeHead
 from flowdistill.fitting.classifiers.targets import UNKNOWN
 from flowdistill.fitting.classifiers.trees import fit_trees
-from flowdistill.temporal.segmentation import segmental_f1, segments
+from flowdistill.inference.segmentation import segmental_f1, segments
 
 FPS = 15
 

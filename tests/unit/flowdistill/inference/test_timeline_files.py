@@ -8,8 +8,8 @@ import numpy as np
 import pytest
 from small_fit import write_video
 
+from flowdistill.inference.timeline import Timeline
 from flowdistill.inference.timeline_files import write
-from flowdistill.temporal.timeline import Timeline
 
 EVENTS = [("a<b", 1.0, 2.0), ("rest", 2.0, 2.4), ("a<b", 2.4, 4.4)]
 

@@ -5,9 +5,9 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
+from flowdistill.inference.events import Span
 from flowdistill.inference.hmm import find_unfamiliar
-from flowdistill.temporal.events import Span
-from flowdistill.temporal.timeline import Timeline
+from flowdistill.inference.timeline import Timeline
 
 FALL = np.array([0, 0.5, 1, 0, 0, 1, 1, 1], np.float32)
 TIMELINE = Timeline(

@@ -3,9 +3,9 @@
 from pathlib import Path
 
 import pytest
-
-from flowdistill.temporal.events import Event, Recording, widen_points
 from flowdistill.temporal.observation import Observation
+
+from flowdistill.inference.events import Event, Recording, widen_points
 from pipeline_lib.datasets.annotation_files import CsvRow
 from pipeline_lib.datasets.class_map import ClassMap
 from pipeline_lib.datasets.label_tables import LabelTable, parse_span, parse_subset, split_labels

@@ -15,12 +15,12 @@ import cv2
 import numpy as np
 import pyarrow.parquet as pq
 import pytest
+from flowdistill.runs.dataset import FitDataset
 from scipy.sparse import coo_array
 from scipy.sparse.csgraph import connected_components
 from scipy.spatial.distance import cdist
 
 from flowdistill.fitting.labels.manifest import build_inventory
-from flowdistill.runs.dataset import FitDataset
 from pipeline_lib.artifacts.layout import SPLIT, Layout
 from pipeline_lib.artifacts.manifest_summary import read_summary
 from pipeline_lib.config.data import DatasetConfig, FrameFormat

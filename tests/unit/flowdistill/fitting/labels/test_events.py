@@ -4,14 +4,15 @@ from dataclasses import replace
 
 import numpy as np
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
-
 from flowdistill.study.label_files.coders import number_coders, rows_by_coder
 from flowdistill.study.label_files.pieces import join_rows
 from flowdistill.study.measures.bouts import measure_bouts
 from flowdistill.study.measures.ethogram import Ethogram
-from flowdistill.temporal.events import (
+from flowdistill.temporal.observation import Observation
+from hypothesis import given
+from hypothesis import strategies as st
+
+from flowdistill.inference.events import (
     Coding,
     Event,
     Recording,
@@ -27,8 +28,7 @@ from flowdistill.temporal.events import (
     unassisted,
     widen_points,
 )
-from flowdistill.temporal.observation import Observation
-from flowdistill.temporal.timeline import Timeline
+from flowdistill.inference.timeline import Timeline
 from pipeline_lib.datasets.schema import LabelNotes
 
 SPANS = st.lists(

@@ -9,12 +9,12 @@ import numpy as np
 import pandas as pd
 import pytest
 from ffmpeg_command import ffmpeg
+from flowdistill.labels.formats import read_rows
 from hypothesis import assume, given, settings
 from hypothesis import strategies as st
 from pympi.Elan import Eaf
 from study_files import scan_dataset
 
-from flowdistill.labels.formats import read_rows
 from pipeline_lib.datasets.schema import LabelNotes
 from pipeline_lib.utils.errors import UserError
 

@@ -13,21 +13,21 @@ import numpy as np
 import pandas as pd
 import pytest
 from ffmpeg_command import ffmpeg
+from flowdistill.api.runs import open_run
+from flowdistill.labels.formats import read_rows
+from flowdistill.labels.listing import listed_recordings
+from flowdistill.runs.dataset import FitDataset
+from flowdistill.study.extension import StudyExtension
+from flowdistill.temporal.regions import Region, parse_regions, write_regions
 from pympi.Elan import Eaf
 from study_files import scan_dataset
 
 from flowdistill.__main__ import main
-from flowdistill.api.runs import open_run
-from flowdistill.frames.reader import packet_timing
-from flowdistill.labels.formats import read_rows
 from flowdistill.fitting.labels.manifest import build_inventory
-from flowdistill.labels.listing import listed_recordings
 from flowdistill.fitting.labels.reading import read_dataset
 from flowdistill.fitting.labels.summary import describe_labels
-from flowdistill.runs.dataset import FitDataset
-from flowdistill.study.extension import StudyExtension
-from flowdistill.temporal.events import Event, Recording, known
-from flowdistill.temporal.regions import Region, parse_regions, write_regions
+from flowdistill.frames.reader import packet_timing
+from flowdistill.inference.events import Event, Recording, known
 from pipeline_lib.datasets.schema import LabelNotes
 from pipeline_lib.manifest.summarize import read_findings
 from pipeline_lib.utils.errors import UserError

@@ -7,7 +7,7 @@ import pytest
 from scipy.stats import nbinom
 
 from flowdistill.inference.hmm import posterior
-from flowdistill.temporal.segmentation import edit_score, segmental_f1, segments
+from flowdistill.inference.segmentation import edit_score, segmental_f1, segments
 
 
 def runs(labels: np.ndarray) -> list[tuple[int, set[int]]]:

@@ -5,8 +5,8 @@ from typing import Self
 
 import numpy as np
 
-from flowdistill.temporal.events import Event, Span, is_within
-from flowdistill.temporal.segmentation import segments
+from flowdistill.inference.events import Event, Span, is_within
+from flowdistill.inference.segmentation import segments
 from pipeline_lib.datasets.reserved_labels import BACKGROUND
 
 
