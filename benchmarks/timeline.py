@@ -42,10 +42,11 @@ from tcn import predict_held_out
 
 from flowdistill.encoders.base import limited_threads
 from flowdistill.fitting.evaluation import read_results
+from flowdistill.fitting.labels.recording import active
 from flowdistill.fitting.recordings import sampling
 from flowdistill.fitting.recordings.timelines import fit_timelines
 from flowdistill.frames.sliding_windows import VideoReader
-from flowdistill.inference.events import Event, Span, active, merge_spans, subtract_spans
+from flowdistill.inference.events import Event, Span, merge_spans, subtract_spans
 from flowdistill.inference.segmentation import OVERLAPS, edit_score, segmental_f1, segments
 from flowdistill.inference.timeline import Timeline
 from flowdistill.runs.layout import FUSION_PREDICTIONS, RunLayout

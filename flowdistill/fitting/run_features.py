@@ -7,10 +7,10 @@ import pandas as pd
 
 from flowdistill.encoders.store import FeatureStore
 from flowdistill.fitting.labels.manifest import listed_recordings
+from flowdistill.fitting.labels.recording import Recording, active, known
 from flowdistill.fitting.run_folder import open_run
 from flowdistill.frames.reader import missing_fraction
 from flowdistill.frames.views import STEPS_PER_WINDOW, step_times
-from flowdistill.inference.events import Recording, active, known
 from pipeline_lib.artifacts.layout import MANIFEST
 from pipeline_lib.artifacts.tables import read_table
 from pipeline_lib.datasets.reserved_labels import BACKGROUND

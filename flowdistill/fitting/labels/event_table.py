@@ -8,8 +8,9 @@ from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple
 
+from flowdistill.fitting.labels.recording import Recording
 from flowdistill.frames.durations import END_TOLERANCE_SECONDS, probe_durations
-from flowdistill.inference.events import Event, Recording, Span, merge_spans, subtract_spans
+from flowdistill.inference.events import Event, Span, merge_spans, subtract_spans
 from pipeline_lib.datasets.annotation_files import CsvRow, csv_rows, raise_bad_rows
 from pipeline_lib.datasets.class_map import ClassMap
 from pipeline_lib.datasets.label_checks import refuse_joined_labels

@@ -13,7 +13,7 @@ import pyarrow as pa
 from pydantic import TypeAdapter
 
 from flowdistill.fitting.labels.reading import DATASET_NAME, Labels
-from flowdistill.inference.events import Recording
+from flowdistill.fitting.labels.recording import Recording
 from flowdistill.runs.layout import RECORDINGS, VIDEO_LIST
 from pipeline_lib.artifacts.atomic import write_bytes
 from pipeline_lib.artifacts.checksums import write_checked_json

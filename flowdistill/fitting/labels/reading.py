@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from flowdistill.fitting.labels.event_table import missing_video, read_recordings
-from flowdistill.inference.events import Recording
+from flowdistill.fitting.labels.recording import Recording
 from flowdistill.runs.options import FitOptions
 from pipeline_lib.config.data import DatasetConfig
 from pipeline_lib.config.errors import parsed

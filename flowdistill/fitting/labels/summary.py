@@ -8,15 +8,8 @@ from copy import deepcopy
 from pathlib import Path
 
 from flowdistill.fitting.labels.reading import Labels
-from flowdistill.inference.events import (
-    Recording,
-    Span,
-    is_multi_label,
-    is_partly_scored,
-    overlaps,
-    subtract_spans,
-    total_seconds,
-)
+from flowdistill.fitting.labels.recording import Recording, is_multi_label, is_partly_scored, overlaps
+from flowdistill.inference.events import Span, subtract_spans, total_seconds
 from pipeline_lib.datasets.label_checks import warn_about_classes, warn_about_groups
 from pipeline_lib.datasets.matching import UNKNOWN_FILES, match, unknown_files
 from pipeline_lib.datasets.reserved_labels import ANNOTATED, BACKGROUND

@@ -18,11 +18,12 @@ from flowdistill.fitting.classifiers.cross_validation import group_folds
 from flowdistill.fitting.classifiers.targets import NO_FOLD, UNKNOWN, Split, Splits, Targets, one_hot
 from flowdistill.fitting.classifiers.trees import fit_trees
 from flowdistill.fitting.labels.manifest import listed_recordings
+from flowdistill.fitting.labels.recording import active, is_multi_label, known, point_classes, widen_points
 from flowdistill.fitting.recordings.sampling import NO_EVENT, calibration_weights, sample_steps
 from flowdistill.frames.reader import MAX_MISSING_FRACTION, missing_fraction
 from flowdistill.frames.views import PAIRS_PER_STEP, STEPS_PER_WINDOW, pair_times, step_times
 from flowdistill.inference import hmm
-from flowdistill.inference.events import Event, active, is_multi_label, known, point_classes, widen_points
+from flowdistill.inference.events import Event
 from flowdistill.inference.segmentation import segments
 from flowdistill.inference.timeline import Timeline
 from flowdistill.runs.spec import CHANGED_PIXELS, FitSpec

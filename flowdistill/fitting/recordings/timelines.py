@@ -19,16 +19,13 @@ from flowdistill.fitting.classifiers import heads
 from flowdistill.fitting.classifiers.cross_validation import SplitModel, cross_validate, view_weights
 from flowdistill.fitting.classifiers.familiarity import fit_detectors
 from flowdistill.fitting.classifiers.targets import Split, Splits, evenly_spaced
+from flowdistill.fitting.labels.recording import active, known
 from flowdistill.fitting.recordings.postprocessing import Decoder, choose_decoder
 from flowdistill.fitting.recordings.steps import Steps, split_steps
 from flowdistill.fitting.timeline_report import HeldOutSpan, summarize, timelines_report
 from flowdistill.frames.views import PAIRS_PER_STEP
 from flowdistill.inference import hmm
-from flowdistill.inference.events import (
-    Span,
-    active,
-    known,
-)
+from flowdistill.inference.events import Span
 from flowdistill.inference.timeline import Timeline
 from flowdistill.runs.spec import CHANGED_PIXELS, FitSpec
 from pipeline_lib.artifacts.progress import Progress

@@ -5,7 +5,8 @@ from pathlib import Path
 import pytest
 from flowdistill.temporal.observation import Observation
 
-from flowdistill.inference.events import Event, Recording, widen_points
+from flowdistill.fitting.labels.recording import Recording, widen_points
+from flowdistill.inference.events import Event
 from pipeline_lib.datasets.annotation_files import CsvRow
 from pipeline_lib.datasets.class_map import ClassMap
 from pipeline_lib.datasets.label_tables import LabelTable, parse_span, parse_subset, split_labels

@@ -12,21 +12,16 @@ from flowdistill.temporal.observation import Observation
 from hypothesis import given
 from hypothesis import strategies as st
 
+from flowdistill.fitting.labels.recording import Recording, is_multi_label, known, overlaps, point_classes, widen_points
 from flowdistill.inference.events import (
     Coding,
     Event,
-    Recording,
     Row,
     Span,
-    is_multi_label,
-    known,
     merge_spans,
-    overlaps,
-    point_classes,
     subtract_spans,
     total_seconds,
     unassisted,
-    widen_points,
 )
 from flowdistill.inference.timeline import Timeline
 from pipeline_lib.datasets.schema import LabelNotes

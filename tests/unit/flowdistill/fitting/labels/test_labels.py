@@ -25,9 +25,10 @@ from study_files import scan_dataset
 from flowdistill.__main__ import main
 from flowdistill.fitting.labels.manifest import build_inventory
 from flowdistill.fitting.labels.reading import read_dataset
+from flowdistill.fitting.labels.recording import Recording, known
 from flowdistill.fitting.labels.summary import describe_labels
 from flowdistill.frames.reader import packet_timing
-from flowdistill.inference.events import Event, Recording, known
+from flowdistill.inference.events import Event
 from pipeline_lib.datasets.schema import LabelNotes
 from pipeline_lib.manifest.summarize import read_findings
 from pipeline_lib.utils.errors import UserError
