@@ -106,8 +106,8 @@ def make_pairs(listing: Path, folder: Path) -> pd.DataFrame:
     for first, second in zip(paths[::2], paths[1::2], strict=True):
         name = Path(first).name
         write_frames(folder / name, add_mouse(read_frames(listing.parent / first), listing.parent / second))
-        for label, bouts in events[events["path"].isin([first, second])].groupby("label"):
-            for start, end in merge_spans(map(Span, bouts["start"], bouts["end"])):
+        for label, labeled in events[events["path"].isin([first, second])].groupby("label"):
+            for start, end in merge_spans(map(Span, labeled["start"], labeled["end"])):
                 rows.append({"path": name, "label": label, "start": start, "end": end, "group": Path(name).stem})
     return pd.DataFrame(rows)
 

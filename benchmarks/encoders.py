@@ -30,7 +30,7 @@ from flowdistill.encoders.base import limited_threads
 from flowdistill.encoders.store import FeatureStore
 from flowdistill.fitting.classifiers.cross_validation import cross_validate
 from flowdistill.fitting.clips import LabeledVideos, predict_held_out
-from flowdistill.fitting.run_folder import RunState
+from flowdistill.fitting.run_folder import open_run
 from flowdistill.frames.views import sample_views
 from pipeline_lib.artifacts.atomic import write_json
 from pipeline_lib.artifacts.layout import MANIFEST
@@ -108,10 +108,9 @@ def measure(media: Path, dataset: str, run: Path, options: Sequence[str]) -> dic
     plugin = str(Path(__file__).with_name("reference_encoders.py"))
     fit_predictions, _, _ = run_fit(tables[0], run, ["--plugin", plugin, *options])
 
-    state = RunState.read(run)
-    assert state is not None
-    store = FeatureStore(state.spec)
-    manifest = read_table(state.spec.manifest / MANIFEST).to_pandas()
+    spec = open_run(run)
+    store = FeatureStore(spec)
+    manifest = read_table(spec.manifest / MANIFEST).to_pandas()
     videos = LabeledVideos.from_manifest(manifest[manifest["id"].isin(store.ids)])
     paths = videos.table["path"]
 

@@ -12,10 +12,10 @@ from pathlib import Path
 import numpy as np
 import pandas as pd
 from common import emit
-from flowdistill.api.runs import open_run
 
 from flowdistill.encoders.store import FeatureStore
 from flowdistill.fitting.classifiers.familiarity import Neighbors, fit_neighbors
+from flowdistill.fitting.run_folder import open_run
 
 FEATURES = ("appearance.global", "motion.mirrored")
 

@@ -20,14 +20,14 @@ from threadpoolctl import threadpool_limits
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "tests" / "helpers"))
 
-from synthetic_features import SyntheticFeatures, cross_validate
+from synthetic_features import SPEC, SyntheticFeatures, cross_validate
 
 from flowdistill.fitting.clips import predictions_table, summarize
-from flowdistill.fitting.report import clips_report, write_held_out
+from flowdistill.fitting.report import clips_report
+from flowdistill.runs.held_out import write_predictions
 from pipeline_lib.artifacts.atomic import write_bytes
 from pipeline_lib.artifacts.checksums import write_checked_json
 from pipeline_lib.artifacts.layout import SUMMARY
-from pipeline_lib.artifacts.tables import write_table
 
 NUM_CLASSES = 400
 WIDTHS = {"motion": {"plain": 19_584, "mirrored": 19_584}, "appearance": {"global": 1280, "moving": 768}}
@@ -65,10 +65,9 @@ def measure(num_videos: int, multi_label: bool) -> dict[str, float]:
         folder = Path(name)
         split = {"check": "split", "level": "info", "found": "", "num_videos": num_videos, "done": ""}
         write_checked_json(folder / SUMMARY, {"digest": "", "classes": results.classes, "findings": [split]})
-        write_table(folder / "predictions.parquet", predictions)
-        page = clips_report(results, predictions.to_pandas(), features, folder)
+        page = clips_report(results, predictions, features, SPEC.model_copy(update={"manifest": folder}))
         write_bytes(folder / "report.html", page.encode())
-        write_held_out(folder / "held_out.csv", predictions.to_pandas(), results)
+        write_predictions(folder / "held_out.csv", predictions, results.classes)
     return {
         "cpu_seconds": round(time.process_time() - start),
         "heads_cpu_seconds": round(heads_seconds),

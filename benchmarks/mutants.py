@@ -35,29 +35,29 @@ import pytest
 
 REPOSITORY = Path(__file__).resolve().parents[1]
 SOURCES = (
-    *(f"flowdistill/{name}" for name in ("fitting", "inference", "encoders", "review", "labels", "study")),
+    *(f"flowdistill/{name}" for name in ("fitting", "inference", "encoders")),
     "pipeline_lib/metrics",
     "pipeline_lib/objectives",
 )
 # The test modules of each folder below tests, as patterns without the prefix "test_".
 TESTS = {
-    "integration": "fit_loop refit review* study_results study_sheet",
-    "unit": "plugins",
-    "unit/data": "activity codings events following_zoom footage label* observations suggestions views",
-    "unit/fit": "*",
-    "unit/inference": "*",
-    "unit/measures": "*",
-    "unit/metrics": "*",
-    "unit/models": "export* flow_decoders motion_encoder motion_net",
-    "unit/objectives": "*",
-    "unit/tasks": "joint_detection metrics segmentation",
-    "unit/training": "batch_splitting collapse flow_regression modist parity",
+    "integration": "fit_loop refit",
+    "unit/flowdistill/encoders": "*",
+    "unit/flowdistill/fitting": "*",
+    "unit/flowdistill/fitting/labels": "*",
+    "unit/flowdistill/inference": "*",
+    "unit/pipeline_lib": "plugins",
+    "unit/pipeline_lib/metrics": "*",
+    "unit/pipeline_lib/models": "flow_decoders motion_encoder motion_net",
+    "unit/pipeline_lib/objectives": "*",
+    "unit/pipeline_lib/tasks": "joint_detection metrics",
+    "unit/pipeline_lib/training": "batch_splitting collapse flow_regression modist parity",
 }
 # Imported once, since each mutant would spend most of its time on them.
 LIBRARIES = [
-    *("pytest", "hypothesis.strategies", "playwright.sync_api", "torch", "torchvision", "timm", "numba", "onnxscript"),
+    *("pytest", "hypothesis.strategies", "torch", "torchvision", "timm", "numba", "onnxscript"),
     *("pandas", "pyarrow.parquet", "sklearn.linear_model", "sklearn.cluster", "sklearn.mixture", "scipy.signal"),
-    *("matplotlib.figure", "cv2", "av", "h5py", "flask", "typer", "pydantic.main"),
+    *("matplotlib.figure", "cv2", "av", "h5py", "typer", "pydantic.main"),
 ]
 # Nobody types a shift for a sum, and such mutants would flatter the tests: nearly all of them crash.
 IMPLAUSIBLE = re.compile(r"_(LShift|RShift|BitXor|Pow|Mod)$|Operator_(?!Bit)\w+_Bit\w+$|Operator_(?!Is)\w+_Is(Not)?$")

@@ -10,8 +10,8 @@ A CSV holds the events of real recordings, with their source as `group`. `therma
 joined in random order, so they have cuts, which real recordings lack. In `sparse`, one behavior of the rodents is the
 only event, and the rest is background.
 
-For each class, `bias` is the relative error of its total duration, and `icc` is the agreement of its duration per
-recording. `--learning-curve` also fits on the cached features with other limits on the number of training steps.
+For each class, `bias` is the relative error of its total duration. `--learning-curve` also fits on the cached features
+with other limits on the number of training steps.
 
 The same command resumes, and the CPU time of `fit` counts only this call. Speed is that of `predict --timeline` on 480p
 video, beside decoding it with ffmpeg.
@@ -33,24 +33,17 @@ import pandas as pd
 from accuracy import FLOWDISTILL, MEDIA, folds_table
 from arenas import VARIANTS
 from common import emit, log
-from flowdistill.api.runs import open_run
-from flowdistill.fitting.history import current_model
-from flowdistill.runs.timeline_table import read_timelines
-from flowdistill.study.extension import StudyExtension
-from flowdistill.study.measures.icc import intraclass_correlation
 from tcn import predict_held_out
 
-from flowdistill.encoders.base import limited_threads
-from flowdistill.fitting.evaluation import read_results
 from flowdistill.fitting.labels.recording import active
 from flowdistill.fitting.recordings import sampling
-from flowdistill.fitting.recordings.timelines import fit_timelines
+from flowdistill.fitting.run_folder import open_run
+from flowdistill.fitting.train import train
 from flowdistill.frames.sliding_windows import VideoReader
 from flowdistill.inference.events import Event, Span, merge_spans, subtract_spans
 from flowdistill.inference.segmentation import OVERLAPS, edit_score, segmental_f1, segments
 from flowdistill.inference.timeline import Timeline
-from flowdistill.runs.layout import FUSION_PREDICTIONS, RunLayout
-from flowdistill.runs.options import path_resolver
+from flowdistill.runs.layout import RunLayout
 from pipeline_lib.datasets.reserved_labels import ANNOTATED, BACKGROUND
 
 RECORDINGS = {
@@ -141,11 +134,9 @@ def read_labels(table: pd.DataFrame) -> dict[str, Timeline]:
 def totals(predicted: np.ndarray, truth: np.ndarray, classes: Sequence[str]) -> dict:
     """Compare the predicted and the true seconds (recordings, classes) of each class."""
     biases = 100 * (predicted.sum(axis=0) / truth.sum(axis=0) - 1)
-    iccs = [intraclass_correlation(ours, true).value for ours, true in zip(predicted.T, truth.T, strict=True)]
     results = {
         "bias": dict(zip(classes, biases.round(1).tolist(), strict=True)),
         "mean_absolute_bias": round(float(np.abs(biases).mean()), 1),
-        "icc": dict(zip(classes, np.round(iccs, 2).tolist(), strict=True)),
     }
     if tuple(classes) == ("explore_left", "explore_right"):
         indices = [(left - right) / np.maximum(left + right, 1e-9) for left, right in (predicted.T, truth.T)]
@@ -181,8 +172,8 @@ def learning_curve(run: Path, limits: Sequence[int]) -> dict[int, float]:
     """Return the held-out F1@0.5 of a finished run for other limits on the number of training steps."""
     scores = {}
     for limit in limits:
-        with patch.object(sampling, "DEFAULT_STEPS", limit), limited_threads(1):
-            scores[limit] = round(100 * fit_timelines(open_run(run), StudyExtension()).results.score, 1)
+        with patch.object(sampling, "DEFAULT_STEPS", limit):
+            scores[limit] = round(100 * train(open_run(run)).results.score, 1)
     return scores
 
 
@@ -204,11 +195,11 @@ def accuracy(listing: Path, folder: Path, backbone: str, arguments: argparse.Nam
     cost = timed([*FLOWDISTILL, "fit", listing, "-o", run, *options])
     feature_bytes = sum(path.stat().st_size for path in RunLayout(run).root.rglob("*.npz"))
 
-    weights = current_model(run)
-    evaluation = read_results(weights)
-    resolve = path_resolver(run)
-    held_out = read_timelines(weights.with_name(FUSION_PREDICTIONS))
-    models = {"fit": [replace(timeline, video=resolve(timeline.video)) for timeline in held_out]}
+    # A run keeps only the predicted events, so the model is trained again for their probabilities.
+    fitted = train(open_run(run))
+    evaluation = fitted.results
+    held_out = fitted.predictions
+    models = {"fit": held_out}
     if arguments.tcn:
         groups = dict(zip(table["path"], table["group"], strict=True))
         models["tcn"] = predict_held_out(labels, groups, cache=folder / "resnet")

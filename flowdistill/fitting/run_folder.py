@@ -5,7 +5,6 @@ A run holds its options, one model with its evaluation, and a cache that is safe
 
 import os
 import shutil
-import tempfile
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import asdict, replace
@@ -31,7 +30,7 @@ from flowdistill.runs.trust import check_links
 from pipeline_lib.artifacts.atomic import atomic_path, write_bytes, write_json
 from pipeline_lib.artifacts.checksums import digest, file_digest
 from pipeline_lib.artifacts.locks import LockHeldError, artifact_lock
-from pipeline_lib.artifacts.provenance import companion_digests, distribution_versions, make_record
+from pipeline_lib.artifacts.provenance import distribution_versions, make_record
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.paths import stored_path
 from pipeline_lib.utils.platforms import check_not_in_use, check_path_length, relative_path, shell_command
@@ -44,7 +43,6 @@ EXCLUDE_FROM_FINGERPRINT = True
 
 STAGE = "fuse"
 """The name of the training in ``stages.lock`` and in the provenance of a model."""
-_RESULT_FILES = (HELD_OUT, FUSION_REPORT, FUSION_RESULTS, FUSION)
 
 
 def output_folder(labels: str | Path | pd.DataFrame, output: str | Path | None) -> Path:
@@ -69,7 +67,7 @@ def output_folder(labels: str | Path | pd.DataFrame, output: str | Path | None) 
             f"--output {run} was not created by `fit`. Choose a different folder. If it is a run, restore the first "
             f"line of its config.yaml, which begins with `{HEADER}`."
         )
-    for name in _RESULT_FILES:
+    for name in (HELD_OUT, FUSION_REPORT, FUSION_RESULTS, FUSION):
         if (run / name).exists():
             raise UserError(f"`fit` would replace {run / name}. Choose a different --output.")
     return run
@@ -127,19 +125,23 @@ def save_inputs(spec: FitSpec, options: FitOptions) -> None:
 def _write_held_out(path: Path, fitted: "Fitted", run: Path) -> None:
     """Write the held-out predictions as CSV, with paths that are relative to the run."""
 
-    def relative(video: str) -> str:
-        return video if is_remote(video) else relative_path(video, run)
+    def relative(video: str, start: Path) -> str:
+        return video if is_remote(video) else relative_path(video, start)
 
     if isinstance(fitted.predictions, pd.DataFrame):
-        clips = fitted.predictions.assign(video=fitted.predictions["video"].map(relative))
-        write_predictions(path, clips, fitted.results.classes)
-    else:
-        from flowdistill.inference.timeline_files import write
+        videos = [relative(video, run) for video in fitted.predictions["video"]]
+        write_predictions(path, fitted.predictions.assign(video=videos), fitted.results.classes)
+        return
 
-        write(path, [replace(timeline, video=relative(timeline.video)) for timeline in fitted.predictions])
+    from flowdistill.inference.timeline_files import write_events
+
+    # `write_events` keeps absolute paths, and expects the others to start at the working directory.
+    timelines = [replace(timeline, video=relative(timeline.video, Path.cwd())) for timeline in fitted.predictions]
+    with path.open("w", encoding="utf-8", newline="") as file:
+        write_events(file, timelines, run)
 
 
-def _write_weights(path: Path, fitted: "Fitted", spec: FitSpec) -> None:
+def _write_weights(path: Path, fitted: "Fitted", spec: FitSpec, results_digest: str) -> None:
     """Write a model. Its metadata lists the footage that it was given, and the digest of the results next to it."""
     # These modules import torch, which the other commands that open a run do not need.
     from flowdistill.fitting.report import evaluations
@@ -150,7 +152,7 @@ def _write_weights(path: Path, fitted: "Fitted", spec: FitSpec) -> None:
     parameters = {"folds": spec.num_folds, "window": spec.window, "class_weights": spec.class_weights}
     versions = distribution_versions(["lightgbm", "numpy", "scipy"])
     provenance = make_record(STAGE, ["flowdistill.fitting.train"], parameters, inputs, versions)
-    provenance |= companion_digests([path.with_name(FUSION_RESULTS)])
+    provenance |= {"files": {FUSION_RESULTS: results_digest}}
 
     metadata = {"config": fitted.config.model_dump(mode="json"), "evaluations": evaluations(fitted.results)}
     save_weights(path, fitted.tensors, metadata | {"footage": footage_keys, "provenance": provenance})
@@ -159,22 +161,22 @@ def _write_weights(path: Path, fitted: "Fitted", spec: FitSpec) -> None:
 def save_model(spec: FitSpec, options: FitOptions, fitted: "Fitted") -> None:
     """Replace the model of a run, together with its options, results, report and held-out predictions.
 
-    All files are written elsewhere first, so that an error such as a full disk leaves the previous ones in place.
+    No file gets its final name until all are written, so an error such as a full disk leaves the previous ones intact.
     """
-    with tempfile.TemporaryDirectory(dir=spec.layout.root) as name:
-        staging = Path(name)
-        _write_held_out(staging / HELD_OUT, fitted, spec.run)
-        write_bytes(staging / FUSION_REPORT, fitted.report.encode("utf-8", "backslashreplace"))
-        write_json(staging / FUSION_RESULTS, asdict(fitted.results))
-        _write_weights(staging / FUSION, fitted, spec)
+    # The files are renamed in reverse order: first the table, which a spreadsheet may keep open, and last the weights.
+    with (
+        atomic_path(spec.run / FUSION) as weights,
+        atomic_path(spec.run / FUSION_RESULTS) as results,
+        atomic_path(spec.run / FUSION_REPORT) as report,
+        atomic_path(spec.run / HELD_OUT) as held_out,
+    ):
+        _write_held_out(held_out, fitted, spec.run)
+        report.write_bytes(fitted.report.encode("utf-8", "backslashreplace"))
+        write_json(results, asdict(fitted.results))
+        _write_weights(weights, fitted, spec, file_digest(results))
 
-        # The cache may be a link to another disk, so the files are copied. They get their names in reverse order, once
-        # all copies exist: first the table, which a spreadsheet may keep open, and last the weights.
-        with ExitStack() as stack:
-            for file in reversed(_RESULT_FILES):
-                shutil.copyfile(staging / file, stack.enter_context(atomic_path(spec.run / file)))
-            check_not_in_use(spec.run / HELD_OUT)
-            save_inputs(spec, options)
+        check_not_in_use(spec.run / HELD_OUT)
+        save_inputs(spec, options)
 
 
 def stale_export_warning(run: Path) -> str:

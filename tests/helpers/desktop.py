@@ -1,8 +1,7 @@
-"""Imitate a desktop user on any platform: press Ctrl-C, keep a table open in Excel, and run `review`."""
+"""Imitate a desktop user on any platform: press Ctrl-C, and keep a table open in Excel."""
 
 import ctypes
 import os
-import re
 import signal
 import subprocess
 import sys
@@ -56,16 +55,6 @@ def press_ctrl_c(process: subprocess.Popen[str]) -> None:
         subprocess.run([sys.executable, "-c", _SEND_CTRL_C, str(process.pid)], check=True)
     else:
         os.killpg(process.pid, signal.SIGINT)
-
-
-def printed_url(server: subprocess.Popen[str]) -> str:
-    """Wait until `flowdistill review` prints its address, and return it."""
-    lines = []
-    for line in server.stdout:
-        if match := re.search(r"http://127\S+/", line):
-            return match[0]
-        lines.append(line)
-    raise AssertionError("".join(lines))
 
 
 @contextmanager

@@ -6,25 +6,32 @@ import numpy as np
 import pandas as pd
 import scipy.sparse
 import torch
-from flowdistill.runs.dataset import FitDataset
 
 from flowdistill.encoders.base import encoder_record
 from flowdistill.fitting.clips import ClipModels, LabeledVideos
 from flowdistill.runs.spec import EncoderOptions, FeatureSpec, FitSpec, Footage, HeadOptions
 from pipeline_lib.artifacts.checksums import file_digest
-from pipeline_lib.config.data import FrameFormat
+from pipeline_lib.config.data import DatasetConfig, FrameFormat
 
-SPEC = FitSpec(run=Path(), dataset=FitDataset(format="table", cross_validation=3), manifest=Path())
+SPEC = FitSpec(run=Path(), dataset=DatasetConfig(format="table"), num_folds=3, manifest=Path())
 
 
 def motion_spec(run: Path, videos: list[Path], window: float | None, **settings: object) -> FitSpec:
     """Describe the real motion features of videos at 15 fps, without the data checks that `fit` would run first."""
     footage = {}
     for video in videos:
-        footage[video.stem] = Footage(contents=(file_digest(video),), files=(str(video),), probe={"fps": 15.0})
+        footage[video.stem] = Footage(content=file_digest(video), file=str(video), probe={"fps": 15.0})
     encoder = encoder_record("motion", EncoderOptions(window=window), FrameFormat(jpeg_quality=100))
-    dataset = FitDataset(format="events" if window else "table", window=window, **settings)
-    return FitSpec(run=run, dataset=dataset, manifest=run, footage=footage, encoders={"motion": encoder})
+    dataset = DatasetConfig(format="table", **settings)
+    return FitSpec(
+        run=run,
+        dataset=dataset,
+        num_folds=3,
+        window=window,
+        manifest=run,
+        footage=footage,
+        encoders={"motion": encoder},
+    )
 
 
 class SyntheticFeatures:

@@ -8,15 +8,15 @@ from typing import Any
 
 import numpy as np
 import pandas as pd
-from flowdistill.study.extension import StudyExtension
 from small_fit import write_video
 
 from flowdistill.encoders.base import encoder_code
 from flowdistill.encoders.rows import RowWriter
 from flowdistill.encoders.store import feature_attributes
 from flowdistill.fitting.assemble import Fitted
+from flowdistill.fitting.labels.reading import read_labels
 from flowdistill.fitting.recordings.timelines import fit_timelines
-from flowdistill.fitting.run_folder import infer_dataset, make_spec
+from flowdistill.fitting.train import make_spec
 from flowdistill.frames.sliding_windows import Timing
 from flowdistill.runs.options import FitOptions
 from flowdistill.runs.spec import EncoderRecord, FeatureRequest, FeatureSpec, FitSpec, HeadOptions
@@ -72,9 +72,7 @@ def write_run(
     labels.to_csv(folder / "events.csv", index=False)
 
     options = FitOptions(labels=str(folder / "events.csv"), window=2, folds=3)
-    spec = make_spec(
-        folder / "run", options, infer_dataset(folder / "run", options, StudyExtension()), StudyExtension(), 1
-    )
+    spec = make_spec(folder / "run", options, read_labels(options), 1)
     names = [feature.encoder for feature in signals]
     encoders = {name: EncoderRecord(name=name, identity={}, code=encoder_code(name)) for name in names}
     spec = spec.model_copy(update={"encoders": encoders, "rejected": {undecodable: "broken"} if undecodable else {}})
@@ -98,4 +96,4 @@ def write_run(
 
 def fit(folder: Path, labels: pd.DataFrame, **options: Any) -> Fitted:
     """Fit on the result of ``write_run``."""
-    return fit_timelines(write_run(folder, labels, **options), StudyExtension())
+    return fit_timelines(write_run(folder, labels, **options))

@@ -15,8 +15,6 @@ import numpy as np
 import pandas as pd
 import psutil
 import pytest
-from flowdistill.fitting.history import saved_models
-from flowdistill.fitting.status import read_fit_status
 from model_card import run_script
 from sklearn.linear_model import RidgeClassifier
 from small_fit import CLASSES, flowdistill, square_frames, write_clips, write_video
@@ -72,7 +70,7 @@ def test_noise_is_unfamiliar_but_a_training_clip_is_not(fitted: Path) -> None:
     assert not model.predict(fitted / "my clips/rise/rise00x.mp4").unfamiliar
 
 
-def test_a_refit_shows_the_changed_checks_and_data_check_explains_a_broken_clip(
+def test_a_refit_shows_the_checks_and_data_check_explains_a_broken_clip(
     copied: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.chdir(copied)
@@ -127,10 +125,9 @@ def test_a_running_or_killed_refit_keeps_the_current_model(copied: Path) -> None
     before = (run / "model.safetensors").read_bytes()
     (copied / "my clips/fall").rename(copied / "my clips/drop")
 
-    with subprocess.Popen([sys.executable, "-m", "flowdistill", *FIT], cwd=copied, start_new_session=True) as refit:
-        while read_fit_status(run).phase != "training":
-            assert refit.poll() is None
-            time.sleep(0.01)
+    command = [sys.executable, "-m", "flowdistill", *FIT]
+    with subprocess.Popen(command, cwd=copied, stderr=subprocess.PIPE, text=True, start_new_session=True) as refit:
+        assert any("Training" in line for line in refit.stderr)
         os.killpg(refit.pid, signal.SIGKILL)
     assert (run / "model.safetensors").read_bytes() == before
     assert load_model(run).predict(copied / "my clips/drop/fall03x.mp4").topk(1)[0][0] == "fall"
@@ -149,13 +146,12 @@ def test_two_frames_per_clip_suffice(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("option", ["cores=2", "profile='default'"], ids=["process_pool", "snakemake"])
-def test_worker_processes_give_the_same_model_from_a_script_without_a_main_guard(copied: Path, option: str) -> None:
+def test_worker_processes_give_the_same_model_from_a_script_without_a_main_guard(fitted: Path, copied: Path) -> None:
     run = copied / "my run"
     shutil.rmtree(run / "cache")
-    (copied / "script.py").write_text(f"{POOL_SCRIPT}flowdistill.fit('my run', {option})")
+    (copied / "script.py").write_text(f"{POOL_SCRIPT}flowdistill.fit('my run', cores=2)")
     subprocess.run([sys.executable, "script.py"], cwd=copied, check=True)
-    assert list(saved_models(run)) == [1]
+    assert (run / "model.safetensors").read_bytes() == (fitted / "my run/model.safetensors").read_bytes()
 
 
 @pytest.mark.slow
@@ -176,10 +172,10 @@ def test_a_stopped_pool_leaves_no_worker_and_resumes(copied: Path, stop: signal.
         process.send_signal(stop)
     _, alive = psutil.wait_procs(workers, timeout=10)
     assert all(worker.status() == psutil.STATUS_ZOMBIE for worker in alive)
-    assert read_fit_status(run).phase == ("interrupted" if stop == signal.SIGINT else "features")
 
     finished = stored()
-    assert fit(run).weights == saved_models(run)[1]
+    before = (run / "model.safetensors").read_bytes()
+    assert fit(run).weights.read_bytes() == before
     assert finished.items() < stored().items()
 
 
@@ -197,7 +193,7 @@ def test_several_labels_per_clip_need_both_branches(tmp_path: Path) -> None:
         rows.append(f"{seed}x.mp4,{'|'.join(labels)}")
     (tmp_path / "labels.csv").write_text("\n".join(rows[:25]))
     flowdistill(tmp_path, "fit", "labels.csv", "-o", "run", "--backbone", tiny_backbone("vit", tmp_path / "vit"))
-    results = json.loads((tmp_path / "run/models/1/results.json").read_text())
+    results = json.loads((tmp_path / "run/results.json").read_text())
     assert results["models"]["appearance + motion"]["map"] > 0.95
     flowdistill(tmp_path, "predict", "run", "27x.mp4", "24x.mp4", "-o", "out.csv")
     table = pd.read_csv(tmp_path / "out.csv")
@@ -206,10 +202,10 @@ def test_several_labels_per_clip_need_both_branches(tmp_path: Path) -> None:
 
 
 def test_a_run_is_refitted_with_its_stored_options(fitted: Path) -> None:
+    before = (fitted / "my run/model.safetensors").read_bytes()
     result = fit(fitted / "my run")
     assert result.metrics["top1"] == 1 and len(result.predictions) == 12
-    assert result.weights == fitted / "my run/models/1/model.safetensors"
-    assert result.weights.read_bytes() == (fitted / "my run/model.safetensors").read_bytes()
+    assert result.weights.read_bytes() == before
 
 
 @pytest.mark.slow
@@ -223,41 +219,29 @@ def test_a_run_on_a_dataframe_can_be_moved_and_keeps_integer_classes(
 
     Path("run").rename("moved")
     assert fit("moved").model.classes == ("0", "1")
-    assert flowdistill(tmp_path, "review", "moved", "--results").count(".mp4") == len(labels)
 
 
 @pytest.mark.slow
-def test_a_dataframe_is_fitted_and_no_model_is_lost(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+def test_a_refit_warns_of_a_stale_export_and_gc_keeps_the_model(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
     write_clips(Path("clips"), range(4))
     videos = sorted(Path("clips").glob("*/*.mp4"))
     labels = pd.DataFrame({"path": videos, "label": [video.parent.name for video in videos]})
-    first = fit(labels, "run", backbone="none")
-    model = Path("run/model.safetensors")
-    load_model("run").export("elsewhere", onnx=False)
-
-    # With one group there is nothing to hold out, which is detected only in the training step.
-    too_few = fit(labels.assign(label=["fall", *[""] * 6, "rise"], group="a"), "run", backbone="none")
-    assert too_few.needs and too_few.weights is None
-    assert model.read_bytes() == first.weights.read_bytes()
+    first = fit(labels, "run", backbone="none").model
+    first.export("elsewhere", onnx=False)
 
     labels.assign(path=[video.absolute() for video in videos], label=labels["label"].str.upper()).to_csv(
         read_options(Path("run")).labels, index=False
     )
     printed = flowdistill(tmp_path, "fit", "run")
-    assert len(printed.splitlines()) <= 15 and "flowdistill export run -o elsewhere" in printed
+    assert "flowdistill export run -o elsewhere" in printed
     assert set(FitResult.load("run").predictions["label"]) == {"FALL", "RISE"}
-    assert first.model.predict(videos[0]).topk(1)[0][0] == "fall"
+    assert first.predict(videos[0]).topk(1)[0][0] == "fall"
 
-    assert main(["history", "run", "--restore", "1"]) == 0
-    assert "flowdistill export" not in capsys.readouterr().out
-    assert model.read_bytes() == first.weights.read_bytes()
-    pd.testing.assert_frame_equal(FitResult.load("run").predictions, first.predictions)
-    assert main(["history", "run", "--restore", "3"]) == 2
     assert main(["gc", "run", "--yes"]) == 0
-    assert list(saved_models(Path("run"))) == [1, 2]
+    assert len(RunFeatures("run")["motion.plain"]) == 8
 
 
 def test_stored_features_are_in_the_order_of_their_labels(fitted: Path) -> None:

@@ -5,7 +5,6 @@ import os
 import shutil
 import subprocess
 import sys
-import time
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -13,10 +12,9 @@ import numpy as np
 import pandas as pd
 import pytest
 import yaml
-from flowdistill.study.review.session import Session
 from small_fit import square_frames, write_video
 
-from flowdistill import UserError, fit
+from flowdistill import fit
 from flowdistill.__main__ import main
 from flowdistill.runs.layout import HEADER
 
@@ -24,18 +22,13 @@ pytestmark = pytest.mark.slow
 
 VIDEO = "../videos/0x.mp4"
 COMMANDS = (
-    "review . --results",
-    "review . -o labels_out.csv",
-    "fit . --force --cores 1",
+    "fit . --cores 1",
     "fit . --dry-run",
-    "history . --restore 1",
     f"predict . {VIDEO} --timeline -o events_out.csv",
     f"features . {VIDEO} -o features_out.csv",
     "export . --no-onnx",
     "export model.safetensors --no-onnx",
     "data check .",
-    "resolve . --page all",
-    "fit . --archive-labels all --cores 1",
     "gc . --yes",
 )
 """Every command that accepts a run, with paths relative to the run."""
@@ -53,7 +46,6 @@ def original(tmp_path_factory: pytest.TempPathFactory) -> Path:
     fit(project / "events.csv", project / "run", cores=1)
 
     assert use(project / "run") == []
-    (project / "run" / "review" / "retrain.log").write_text("An earlier log")
     for output in project.glob("run/*_out.csv"):
         output.unlink()
     return project
@@ -69,21 +61,9 @@ def run(original: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iter
     assert not (tmp_path / "executed").exists(), (tmp_path / "executed").read_text()
 
 
-def edit_on_page(run: Path) -> None:
-    session = Session(run)
-    handle, video = next(iter(session.labels.videos.items()))
-    session.save([{"action": "add", "video": handle, "label": "rise", "start": 0.5, "end": 1.0}])
-    session.set_subject(video, "mouse")
-
-
 def use(run: Path) -> list[str]:
-    """Edit a run and apply every command to it, from the folder above it. Return the steps that were refused."""
+    """Apply every command to a run, from the folder above it. Return those that were refused."""
     refused = []
-    try:
-        edit_on_page(run)
-    except UserError:
-        refused.append("edit")
-
     with pytest.MonkeyPatch.context() as patch:
         patch.chdir(run.parent)
         for command in COMMANDS:
@@ -107,20 +87,10 @@ def set_options(run: Path, **options: object) -> None:
     (run / "config.yaml").write_text(f"{HEADER}\n{yaml.safe_dump(values | options)}")
 
 
-def retrain(session: Session) -> dict:
-    session.retrain()
-    while session.training()["is_running"]:
-        time.sleep(0.2)
-    return session.training()
-
-
 def test_files_are_never_written_through_hard_links(run: Path, tmp_path: Path) -> None:
     shutil.copytree(run, tmp_path / "outside" / "backup", copy_function=os.link)
     before = contents(tmp_path / "outside")
     assert use(run) == []
-    session = Session(run)
-    session.retrain()
-    session.cancel()
     assert contents(tmp_path / "outside") == before
 
 
@@ -140,7 +110,7 @@ def test_folders_are_never_written_through_symlinks(run: Path, tmp_path: Path) -
         for output in run.glob("*_out.csv"):
             output.unlink()
 
-        assert {"edit", "fit . --force --cores 1", "export . --no-onnx", "gc . --yes"} <= set(use(run)), folder
+        assert {"fit . --cores 1", "export . --no-onnx", "gc . --yes"} <= set(use(run)), folder
         assert contents(tmp_path / "outside") == before, folder
         folder.unlink()
         target.rename(folder)
@@ -149,36 +119,16 @@ def test_folders_are_never_written_through_symlinks(run: Path, tmp_path: Path) -
 def test_paths_in_the_cache_and_the_records_cannot_escape_the_run(run: Path, tmp_path: Path) -> None:
     outside = tmp_path / "outside"
     shutil.copytree(run / "export", outside / "export")
-    shutil.copy(run / "sheet.csv", outside)
-    Session(run)
-    state = json.loads((run / "cache" / "state.json").read_text())
-    state["spec"]["manifest"] = str(shutil.copytree(state["spec"]["manifest"], outside / "0123abcd"))
-    for name in {"sheet", "regions", "edits"} & state["spec"]["dataset"].keys():
-        state["spec"]["dataset"][name] = str(outside / f"{name}.csv")
-    (run / "cache" / "state.json").write_text(json.dumps(state))
+    spec = json.loads((run / "cache" / "spec.json").read_text())
+    spec["run"] = str(shutil.copytree(run, outside / "run"))
+    spec["manifest"] = str(shutil.copytree(spec["manifest"], outside / "0123abcd"))
+    (run / "cache" / "spec.json").write_text(json.dumps(spec))
     (run / ".export_folders").write_text(f"{outside / 'export'}\n")
-    last_fit = json.loads((run / ".last_fit.json").read_text())
-    (run / ".last_fit.json").write_text(json.dumps(last_fit | {"folder": str(outside / "run")}))
+    (run / ".config.yaml.location").write_text(str(outside / "run"))
 
     before = contents(outside)
     assert use(run) == []
     assert contents(outside) == before
-
-
-def test_a_sheet_outside_the_run_is_read_only_until_it_is_approved_or_named(run: Path, tmp_path: Path) -> None:
-    sheet = tmp_path / "outside" / "sheet.csv"
-    sheet.write_text(f"file,subject\n{run.parent / 'videos' / '0x.mp4'},rat\n")
-    set_options(run, sheet=str(sheet))
-    assert use(run) == ["edit"]
-    assert "mouse" not in sheet.read_text()
-
-    assert main(["trust", str(run), "--yes"]) == 0
-    edit_on_page(run)
-    assert "mouse" in sheet.read_text()
-
-    named = shutil.copy(sheet, sheet.with_name("named.csv"))
-    fit(run, sheet=named, cores=1)
-    edit_on_page(run)
 
 
 def test_a_plugin_runs_only_after_approval(run: Path, tmp_path: Path) -> None:
@@ -198,14 +148,10 @@ def plant_modules(folder: Path, tmp_path: Path) -> None:
         plant_code(folder / f"{name}.py", tmp_path)
 
 
-def test_retrain_and_its_workers_ignore_the_working_folder(
-    run: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_fit_and_its_workers_ignore_the_working_folder(run: Path, tmp_path: Path) -> None:
     plant_modules(run, tmp_path)
-    plant_code(run / "flowdistill.py", tmp_path)
     (run / "cache" / "probes.jsonl").unlink()
-    monkeypatch.chdir(run)
-    assert retrain(Session(run))["phase"] == "finished"
+    subprocess.run([sys.executable, "-m", "flowdistill", "fit", "."], cwd=run, check=True)
 
 
 def test_the_process_pools_of_a_script_ignore_the_working_folder(run: Path, tmp_path: Path) -> None:
@@ -222,15 +168,14 @@ def test_the_process_pools_of_a_script_ignore_the_working_folder(run: Path, tmp_
 
 def test_a_cluster_profile_ignores_the_working_folder(run: Path, tmp_path: Path) -> None:
     plant_modules(run, tmp_path)
-    for name in ("Snakefile", "rules/fit.smk", "rules/batch.smk", "evil.smk"):
+    for name in ("Snakefile", "rules/batch.smk", "evil.smk"):
         plant_code(run / name, tmp_path)
     (run / "profiles" / "default").mkdir(parents=True)
     (run / "profiles" / "default" / "config.yaml").write_text(f"precommand: touch {tmp_path / 'executed'}\nbad: [")
     (run / "workflow").mkdir()
     (run / "workflow" / "targets.yaml").touch()
-    shutil.rmtree(next((run / "cache" / "features").iterdir()))
 
-    command = [sys.executable, "-m", "flowdistill", "fit", ".", "--profile", "default"]
+    command = [sys.executable, "-m", "flowdistill", "predict", ".", VIDEO, "-o", "out.csv", "--profile", "default"]
     subprocess.run(command, cwd=run, check=True)
 
 

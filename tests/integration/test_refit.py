@@ -10,7 +10,7 @@ import shutil
 import sys
 import tempfile
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import cache
@@ -21,10 +21,6 @@ from unittest.mock import patch
 import numpy as np
 import pandas as pd
 import pytest
-from flowdistill.api import fit as api
-from flowdistill.study.extension import StudyExtension
-from flowdistill.study.review.session import Session
-from flowdistill.temporal.regions import parse_regions
 from hypothesis import HealthCheck, Phase, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import (
@@ -42,13 +38,14 @@ from small_fit import write_video
 from flowdistill import FitResult, RunFeatures, UserError, fit, load_model
 from flowdistill.__main__ import main
 from flowdistill.encoders import rows
-from flowdistill.fitting import arguments, history, train
-from flowdistill.fitting.arguments import PendingSources
+from flowdistill.fitting import fit as fit_module
+from flowdistill.fitting import run_folder, train
 from flowdistill.fitting.features import embed
 from flowdistill.fitting.recordings import timelines
 from flowdistill.runs.spec import encoder_names
 from pipeline_lib.artifacts import atomic, fingerprint
 from pipeline_lib.artifacts.provenance import read_metadata
+from pipeline_lib.utils.errors import TooFewLabels
 
 pytestmark = pytest.mark.filterwarnings("ignore::flowdistill.DataWarning")
 
@@ -74,8 +71,6 @@ class Tint(FrozenEncoder):
     def forward(self, view):
         return {{"mean": (view.float().mean(dim=(0, 1, 2)) * GAINS).roll({shift})}}
 """
-LEFT = "cage=0,0,32,32"
-RIGHT = "cage=32,0,32,32"
 INDICES = st.integers(0, 11)
 SOURCE_HASHES = cache(fingerprint.source_hashes)
 STEPS: Counter[str] = Counter()
@@ -134,16 +129,12 @@ class Project(RuleBasedStateMachine):
         self.videos: dict[str, Video] = {}
         self.shift = 0
         self.gain = 1
-        self.trial_start = 0.0
-        self.has_two_trials = False
-        self.joins_files = False
-        self.has_two_tables = False
+        self.annotated_seconds: float | None = None
         self.event_seconds = 2.0
         self.options: dict[str, Any] = {"backbone": "none"}
         self.unsaved_options: dict[str, Any] = {"backbone": "none", "plugins": self.folder / "tint.py"}
 
         self.stored: set[tuple[object, ...]] = set()
-        self.models: dict[int, bytes] = {}
         self.num_unchecked = 0
 
     def teardown(self) -> None:
@@ -170,30 +161,12 @@ class Project(RuleBasedStateMachine):
         if self.kind == "recordings":
             table["start"] = table["seed"].map(event_start)
             table["end"] = table["start"] + self.event_seconds
-        if self.joins_files:
-            table.loc[1, "group"] = table.loc[0, "group"]
+        if self.annotated_seconds:
+            table = pd.concat([table, table[:1].assign(label="annotated", start=0, end=self.annotated_seconds)])
         return table.drop(columns=["file", "seed", "num_remuxes"])
 
-    def trials(self) -> list[tuple[list[str], float, float | None]]:
-        """List the files, start and end of each trial. Only the first recording is ever joined or divided."""
-        names = list(self.videos)
-        count = 2 if self.joins_files else 1
-        spans = [(self.trial_start, 3.0), (3.0, None)] if self.has_two_trials else [(self.trial_start, None)]
-        return [(names[:count], *span) for span in spans] + [([name], self.trial_start, None) for name in names[count:]]
-
     def write_sources(self, folder: Path, plugin: str = "tint") -> None:
-        paths = [f"videos/{name}" for name in self.videos]
-        table = self.table(paths)
-        # A fresh run always reads a single table. The first two videos stay together, since they may be joined.
-        if self.has_two_tables and folder == self.folder:
-            rest = table[2:] if len(table) > 2 else table
-            rest.to_csv(folder / "more.csv", index=False)
-            table = table[:2]
-        table.to_csv(folder / "labels.csv", index=False)
-        if self.has_sheet:
-            trials = pd.DataFrame(self.trials(), columns=["file", "start", "end"])
-            trials["file"] = ["|".join(f"videos/{name}" for name in names) for names in trials["file"]]
-            trials.to_csv(folder / "sheet.csv", index=False)
+        self.table([f"videos/{name}" for name in self.videos]).to_csv(folder / "labels.csv", index=False)
         (folder / f"{plugin}.py").write_text(PLUGIN.format(shift=self.shift))
         (folder / f"{plugin}.json").write_text(json.dumps([self.gain, 1, 1]))
         self.restart_python()
@@ -202,35 +175,23 @@ class Project(RuleBasedStateMachine):
         """Do what a user does after editing, moving or replacing the plug-in."""
         forget_plugins(self.root)
 
-    @property
-    def has_sheet(self) -> bool:
-        return self.kind == "recordings" and not self.uses_dataframe
-
     def fit(self, **options: Any) -> FitResult:
         """Call `fit` as a user would, who passes only the options that have changed."""
         self.write_sources(self.folder)
         options = self.unsaved_options | options
         options["reset"] = [name for name, value in options.items() if value is None]
-        try:
-            return self.call_fit(options)
-        except UserError as error:
-            if "flowdistill resolve" not in str(error):
-                raise
-        STEPS["conflicts"] += 1
-        if options.get("dry_run"):
-            return self.result
-        assert main(["resolve", str(self.run), "--page" if self.num_names % 2 else "--file", "all"]) == 0
-        return self.call_fit(options)
-
-    def call_fit(self, options: dict[str, Any]) -> FitResult:
         if self.uses_dataframe:
             paths = [self.video_folder / video.file for video in self.videos.values()]
             return fit(self.table(paths), self.run, cores=1, **options)
-        if self.has_two_tables:
-            return fit([self.run, self.folder / "more.csv"], cores=1, **options)
         if self.run.exists():
             return fit(self.run, cores=1, **options)
         return fit(self.folder / "labels.csv", self.run, cores=1, **options)
+
+    def saved_files(self) -> dict[str, bytes]:
+        """Read everything in the run that is not a cache."""
+        return {
+            path.name: path.read_bytes() for path in self.run.iterdir() if path.is_file() and path.suffix != ".lock"
+        }
 
     def fresh_fit(self) -> FitResult:
         folder = self.new_folder()
@@ -238,48 +199,45 @@ class Project(RuleBasedStateMachine):
             self.write_video(folder / "videos" / name, video.seed, video.num_remuxes)
         plugin = f"tint_{self.num_names}"
         self.write_sources(folder, plugin)
-        (folder / "run").mkdir()
-        with suppress(FileNotFoundError):
-            shutil.copytree(self.run / "codings", folder / "run/codings")
-        files = {"plugins": folder / f"{plugin}.py", "sheet": folder / "sheet.csv" if self.has_sheet else None}
-        return fit(folder / "labels.csv", folder / "run", cores=1, **files, **self.options)
+        return fit(folder / "labels.csv", folder / "run", cores=1, plugins=folder / f"{plugin}.py", **self.options)
 
     def needed_features(self) -> set[tuple[object, ...]]:
         window = self.options.get("window") or (2 if self.event_seconds == 2 else 1)
-        settings = (self.options.get("regions"), window, self.shift, self.gain)
-        contents = {name: (video.seed, video.num_remuxes) for name, video in self.videos.items()}
-        return {(*map(contents.get, names), *span, *settings) for names, *span in self.trials()}
+        return {(video.seed, video.num_remuxes, window, self.shift, self.gain) for video in self.videos.values()}
 
     def predict(self, model: Any, video: Path) -> np.ndarray:
         return (model.predict(video) if self.kind == "clips" else model.timeline(video)).probabilities
 
-    def refit(self) -> FitResult:
-        """Refit, and check that every video is used and that no unchanged video is decoded."""
+    def refit(self) -> FitResult | None:
+        """Refit, and check that no unchanged video is decoded. Return None if there are too few labels."""
         decoder = "extract_video" if self.kind == "clips" else "read_windows"
-        with patch.object(embed, decoder, wraps=getattr(embed, decoder)) as decode:
-            result = self.result = self.fit()
+        before = self.saved_files()
+        try:
+            with patch.object(embed, decoder, wraps=getattr(embed, decoder)) as decode:
+                result = self.result = self.fit()
+        except TooFewLabels:
+            assert self.saved_files() == before
+            return None
         assert decode.call_count <= len(self.needed_features() - self.stored)
         assert not result.rejected
 
-        self.stored |= self.needed_features()
-        self.in_use = set()
-        # A new DataFrame with too few labels is not stored, and neither are the options that came with it.
-        if not result.needs or not self.uses_dataframe:
-            self.unsaved_options.clear()
-            self.in_use = self.needed_features()
+        self.unsaved_options.clear()
+        self.in_use = self.needed_features()
+        self.stored |= self.in_use
         return result
 
     def check(self) -> None:
         """Refit, and compare the features, the model and the predictions with those of a fresh run."""
         self.num_unchecked = 0
         result = self.refit()
-        fresh = self.fresh_fit()
-        assert bool(result.needs) == bool(fresh.needs)
-        STEPS["too few labels" if result.needs else f"comparisons of {self.kind}"] += 1
-        if result.needs:
+        STEPS[f"comparisons of {self.kind}" if result else "too few labels"] += 1
+        if result is None:
+            with pytest.raises(TooFewLabels):
+                self.fresh_fit()
             self.restart_python()
             return
 
+        fresh = self.fresh_fit()
         features, fresh_features = RunFeatures(self.run), RunFeatures(fresh.run)
         for name in fresh_features.names:
             np.testing.assert_array_equal(features[name], fresh_features[name])
@@ -287,7 +245,7 @@ class Project(RuleBasedStateMachine):
         np.testing.assert_equal(load_file(current), load_file(fresh.weights))
         assert read_metadata(current)["config"] == read_metadata(fresh.weights)["config"]
         np.testing.assert_equal(result.metrics, fresh.metrics)
-        assert self.models.setdefault(int(result.weights.parent.name), current.read_bytes()) == current.read_bytes()
+        assert all(Path(file).is_relative_to(self.video_folder) for file in features.samples["video"])
 
         # The fresh model decodes the video, whereas the run looks up its stored features.
         video = self.video_folder / self.videos[self.pick(0)].file
@@ -301,12 +259,9 @@ class Project(RuleBasedStateMachine):
         self.kind = kind
         self.uses_dataframe = uses_dataframe
         self.interval = interval
-        if self.has_sheet:
-            self.unsaved_options["sheet"] = self.folder / "sheet.csv"
         for _ in range(6 if kind == "clips" else 3):
             self.add_video("day1")
         self.result = self.fit()
-        self.models[1] = self.result.weights.read_bytes()
         self.unsaved_options.clear()
         self.in_use = self.needed_features()
         self.stored |= self.in_use
@@ -329,29 +284,33 @@ class Project(RuleBasedStateMachine):
     @precondition(lambda self: len(self.videos) > (4 if self.kind == "clips" else 2))
     @rule(index=INDICES)
     def remove_video(self, index: int) -> None:
-        self.refit()
-        if not self.unsaved_options:
-            (self.video_folder / self.videos.pop(self.pick(index)).file).unlink()
-            self.decide(archive=["all"])
-
-    def decide(self, accept: Sequence[str] = (), archive: Sequence[str] = ()) -> None:
-        with PendingSources(self.run, self.run, {}, (), False, StudyExtension()) as sources:
-            sources.decide(accept, archive, 1)
+        (self.video_folder / self.videos.pop(self.pick(index)).file).unlink()
 
     @rule(index=INDICES, is_same_footage=st.booleans())
     def replace_video(self, index: int, is_same_footage: bool) -> None:
-        self.refit()
-        if self.unsaved_options:
-            return
         video = self.videos[self.pick(index)]
         seed = video.seed if is_same_footage else self.new_number()
         self.videos[self.pick(index)] = replace(video, seed=seed, num_remuxes=video.num_remuxes + 1)
         self.write_video(self.video_folder / video.file, seed, video.num_remuxes + 1)
-        if not is_same_footage:
-            # The rows of the label file describe the new footage too, which the second call confirms.
-            self.decide(archive=["all"])
-        self.decide(accept=["all"])
-        self.in_use = set()
+
+    @rule(index=INDICES)
+    def rename_video(self, index: int) -> None:
+        """Rename a video. The fit fails and names it, until the user has corrected the labels too."""
+        video = self.videos[self.pick(index)]
+        name = video.file.replace("x", "xz")
+        (self.video_folder / video.file).rename(self.video_folder / name)
+        before = self.saved_files()
+        with pytest.raises(UserError, match=Path(video.file).name):
+            self.fit()
+        assert self.saved_files() == before
+
+        del self.videos[video.file]
+        self.videos[name] = replace(video, file=name)
+
+    @precondition(lambda self: self.kind == "recordings")
+    @rule(seconds=st.sampled_from([5.0, 5.5, None]))
+    def change_annotated_time(self, seconds: float | None) -> None:
+        self.annotated_seconds = seconds
 
     @rule(index=INDICES, label=st.sampled_from(["red", "gray", "other"]))
     def change_label(self, index: int, label: str) -> None:
@@ -360,11 +319,6 @@ class Project(RuleBasedStateMachine):
     @rule(index=INDICES, group=st.sampled_from(["a", "z"]))
     def change_group(self, index: int, group: str) -> None:
         self.videos[self.pick(index)] = replace(self.videos[self.pick(index)], group=group)
-
-    @precondition(lambda self: not self.uses_dataframe and not self.has_two_tables)
-    @rule()
-    def divide_table(self) -> None:
-        self.has_two_tables = True
 
     @rule(folds=st.sampled_from([2, 3, None]))
     def change_folds(self, folds: int | None) -> None:
@@ -375,22 +329,6 @@ class Project(RuleBasedStateMachine):
     def change_window(self, window: float | None, event_seconds: float) -> None:
         self.options["window"] = self.unsaved_options["window"] = window
         self.event_seconds = event_seconds
-
-    @precondition(lambda self: self.kind == "recordings")
-    @rule(region=st.sampled_from([LEFT, RIGHT, None]))
-    def change_region(self, region: str | None) -> None:
-        self.options["regions"] = self.unsaved_options["regions"] = region
-
-    @precondition(lambda self: self.has_sheet)
-    @rule()
-    def change_trial(self) -> None:
-        self.trial_start = 0.6 - self.trial_start
-
-    @precondition(lambda self: self.has_sheet)
-    @rule(joins_files=st.booleans(), has_two_trials=st.booleans())
-    def change_observations(self, joins_files: bool, has_two_trials: bool) -> None:
-        self.joins_files = joins_files
-        self.has_two_trials = has_two_trials
 
     @rule()
     def edit_plugin(self) -> None:
@@ -412,55 +350,16 @@ class Project(RuleBasedStateMachine):
 
     @rule()
     def move_run(self) -> None:
-        self.refit()
-        if not self.unsaved_options:
+        if self.refit():
             self.run = self.run.rename(self.folder / f"run {self.new_number()}")
 
-    @rule(rename=st.booleans())
-    def move_videos(self, rename: bool) -> None:
-        if rename:
-            # The user corrects the paths in the labels too.
-            for video in self.videos.values():
-                (self.video_folder / video.file).rename(self.video_folder / video.file.replace("x", "xy"))
-            videos = [replace(video, file=video.file.replace("x", "xy")) for video in self.videos.values()]
-            self.videos = {video.file: video for video in videos}
-        self.video_folder = self.video_folder.rename(self.new_folder())
-        self.unsaved_options["videos"] = self.video_folder
-
-    @precondition(lambda self: self.kind == "recordings")
-    @rule(index=INDICES, coder=st.sampled_from(["Ann", "Bo"]), trains=st.booleans())
-    def code(self, index: int, coder: str, trains: bool) -> None:
-        self.refit()
-        if self.result.needs:
-            return
-        session = Session(self.run, coder)
-        video = list(session.labels.videos.values())[index % len(session.labels.videos)]
-        start = session.recordings.edited(video).start
-        session.save([{"video": video.handle, "action": "add", "label": "red", "start": start + 1, "end": start + 2}])
-        if trains:
-            session.train_on(coder)
-
-    @rule(index=INDICES, label=st.sampled_from(["red", "gray"]), draw_region=st.booleans())
-    def review(self, index: int, label: str, draw_region: bool = False) -> None:
-        self.refit()
-        if self.result.needs:
-            return
-        session = Session(self.run)
-        assert not session.state()["is_stale"]
-        video = list(session.labels.videos.values())[index % len(session.labels.videos)]
-        digest = session.store.digest
-        is_repeated = False
-        if draw_region and self.kind == "recordings":
-            self.options["regions"] = RIGHT if self.options.get("regions") == LEFT else LEFT
-            session.set_regions(video, {"cage": parse_regions([self.options["regions"]])[""][0].box}, for_all=True)
-        else:
-            edit: dict[str, object] = {"action": "label"}
-            if self.kind == "recordings":
-                end = session.recordings.edited(video).seconds
-                edit = {"action": "add", "start": end - 0.8, "end": end - 0.1}
-            session.save([{"video": video.handle, "label": label, **edit}])
-            is_repeated = session.store.digest == digest
-        assert session.state()["is_stale"] or is_repeated
+    @rule()
+    def move_videos(self) -> None:
+        parent = self.new_folder()
+        parent.mkdir()
+        self.video_folder = self.video_folder.rename(parent / "videos")
+        if not self.uses_dataframe:
+            self.unsaved_options["videos"] = parent
 
     @rule(
         step=st.sampled_from(["features", "training", "saving", "publishing"]), count=st.sampled_from([0, 1, 4, 26, 30])
@@ -468,9 +367,9 @@ class Project(RuleBasedStateMachine):
     def interrupt(self, step: str, count: int = 0) -> None:
         owner, name = {
             "features": (rows.RowWriter, "append"),
-            "training": (api, "train"),
-            "saving": (arguments, "write_options"),
-            "publishing": (history, "publish"),
+            "training": (fit_module, "train"),
+            "saving": (run_folder, "_write_weights"),
+            "publishing": (run_folder, "write_options"),
         }[step]
         original = getattr(owner, name)
 
@@ -479,34 +378,28 @@ class Project(RuleBasedStateMachine):
                 raise KeyboardInterrupt
             return original(*arguments, **options)
 
-        before = (self.run / "model.safetensors").read_bytes()
+        before = self.saved_files()
         self.in_use = set()
         with patch.object(owner, name, autospec=True, side_effect=stop) as patched:
             try:
                 self.fit()
+            except TooFewLabels:
+                return
             except KeyboardInterrupt:
-                assert (self.run / "model.safetensors").read_bytes() == before
+                assert self.saved_files() == before
         if step != "features":
             self.stored |= self.needed_features()
 
     @rule(dry_run=st.booleans())
     def try_other_options(self, dry_run: bool) -> None:
-        options = {"folds": 4} | ({"regions": "other=8,8,16,16"} if self.kind == "recordings" else {})
-        if dry_run:
-            self.fit(dry_run=True, **options)
-        else:
-            self.refit()
-            with pytest.raises(UserError, match="unknown"):
-                self.fit(encoders="unknown", **options)
-
-    @rule(index=INDICES, delete_others=st.booleans())
-    def restore(self, index: int, delete_others: bool = False) -> None:
-        saved = history.saved_models(self.run)
-        number = list(saved)[index % len(saved)]
-        history.restore_model(self.run, number)
-        assert (self.run / "model.safetensors").read_bytes() == self.models.get(number, saved[number].read_bytes())
-        for other in saved.keys() - {number} if delete_others else ():
-            shutil.rmtree(saved[other].parent)
+        before = self.saved_files()
+        with suppress(TooFewLabels):
+            if dry_run:
+                self.fit(dry_run=True, folds=4)
+            else:
+                with pytest.raises(UserError, match=r"unknown|one class"):
+                    self.fit(encoders="unknown", folds=4)
+        assert self.saved_files() == before
 
     @rule()
     def collect_garbage(self) -> None:
@@ -523,11 +416,10 @@ class Project(RuleBasedStateMachine):
 
     @rule()
     def export(self) -> None:
-        self.refit()
-        if not self.result.needs:
+        if self.refit():
             load_model(self.run).export(self.folder / "export", onnx=False)
             np.testing.assert_equal(load_file(self.folder / "export/model.safetensors"), load_file(self.result.weights))
-            assert not history.stale_export_warning(self.run)
+            assert not run_folder.stale_export_warning(self.run)
 
 
 @pytest.mark.parametrize(
@@ -554,28 +446,17 @@ def project() -> Iterator[Project]:
     project.teardown()
 
 
-@pytest.mark.slow
-def test_each_region_and_each_box_has_its_own_features(project: Project) -> None:
-    def red_range(features: np.ndarray) -> float:
-        return float(np.ptp(features[:, 0] - features[:, 1]))
-
-    project.start("recordings")
-    project.change_region(RIGHT)
-    project.interrupt("features", 30)
+@pytest.mark.parametrize("kind", ["clips", pytest.param("recordings", marks=pytest.mark.slow)])
+def test_a_project_survives_moves_a_renamed_video_and_interruptions(project: Project, kind: str) -> None:
+    project.start(kind)
+    project.move_project(copy=True)
+    project.rename_video(0)
+    project.add_video("day0")
+    project.interrupt("features", 10 if kind == "recordings" else 0)
+    project.move_videos()
+    project.interrupt("saving")
     project.check()
-    assert red_range(RunFeatures(project.run)["tint.mean"]) < 20
-
-    project.move_project(copy=False)
-    project.change_region(LEFT)
-    events = project.fit().predictions
-    starts = [event_start(video.seed) for video in project.videos.values()]
-    assert list(events["start"]) == pytest.approx(starts, abs=0.6)
-
-    regions = ["left=0,0,32,32", "right=32,0,32,32"]
-    run = fit(project.video_folder, project.new_folder(), regions=regions, plugins=project.folder / "tint.py").run
-    features = RunFeatures(run)
-    is_left = features.samples["id"].str.endswith("left")
-    assert red_range(features["tint.mean"][is_left]) > 80 > 20 > red_range(features["tint.mean"][~is_left])
+    assert not project.unsaved_options
 
 
 @pytest.mark.slow
@@ -618,65 +499,6 @@ def test_an_encoder_error_is_not_blamed_on_the_video(project: Project) -> None:
 
 
 @pytest.mark.slow
-def test_joined_files_trials_and_coders_survive_a_move(project: Project) -> None:
-    project.start("recordings")
-    project.add_video("day0")
-    project.code(1, "Ann", trains=True)
-    project.change_observations(joins_files=True, has_two_trials=True)
-    project.review(0, "gray")
-    project.move_project(copy=True)
-    project.move_videos(rename=True)
-    project.check()
-    assert not project.result.needs
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("kind", ["clips", "recordings"])
-def test_two_tables_give_the_same_model_as_one(project: Project, kind: str) -> None:
-    project.start(kind)
-    project.divide_table()
-    project.refit()
-    project.move_project(copy=True)
-    project.move_videos(rename=False)
-    project.check()
-    assert not project.result.needs
-
-
-@pytest.mark.slow
-def test_predict_reads_the_sheet_and_the_regions_as_fit_does(project: Project, monkeypatch: pytest.MonkeyPatch) -> None:
-    def predict(*arguments: str) -> pd.DataFrame:
-        assert main(["predict", "run", *arguments, "--timeline", "-o", "out.csv"]) == 0
-        return pd.read_csv("out.csv").drop(columns=["path", "observation"])
-
-    project.start("recordings")
-    project.joins_files = True
-    project.write_sources(project.folder)
-    monkeypatch.chdir(project.folder)
-    Path("sheet.csv").write_text("file,start,dose\n00[23]x.mp4,0.6,5\n")
-    boxes = "".join(f"{name},cage,0,0,32,32\n" for name in project.videos)
-    Path("boxes.csv").write_text(f"path,region,left,top,width,height\n{boxes}")
-    result = fit("run", regions="boxes.csv", cores=1)
-
-    held_out = pd.read_csv("run/held_out.csv").query("dose == 5")
-    assert list(held_out["path"]) == ["../videos/day1/002x.mp4", "../videos/day1/003x.mp4"]
-    assert list(held_out["start"]) == pytest.approx([3, 1], abs=0.6)
-    assert all(Path(path).is_file() for path in result.predictions["path"])
-
-    # The second file stands for its whole recording.
-    events = predict("videos/day1/003x.mp4")
-    assert list(events["region"]) == ["cage", "cage"]
-    assert list(events["onset"]) == pytest.approx([2.4, 6.4], abs=0.6)
-    for source in ("sheet.csv", "boxes.csv"):
-        assert main(["predict", "run", "videos", "--timeline", "-o", source]) == 2
-
-    for path in list(Path("videos").rename("disk").rglob("*.mp4")):
-        path.rename(path.with_stem(f"{path.stem}y"))
-    fit("run", videos="disk", cores=1)
-    pd.testing.assert_frame_equal(predict("disk/day1/003xy.mp4"), events)
-    pd.testing.assert_frame_equal(predict("--sheet", "sheet.csv"), events)
-
-
-@pytest.mark.slow
 def test_an_export_is_loaded_by_its_folder(project: Project) -> None:
     project.start("clips")
     with pytest.raises(UserError, match="does not exist"):
@@ -687,24 +509,3 @@ def test_an_export_is_loaded_by_its_folder(project: Project) -> None:
     project.export()
     exported = load_model(project.folder / "export", plugins=[project.folder / "tint.py"])
     assert exported.digest == project.result.model.digest
-
-
-@pytest.mark.slow
-def test_review_gives_a_restored_model_the_features_of_its_own_encoders(project: Project) -> None:
-    project.start("clips")
-    new = pd.DataFrame({"path": ["videos/100.mp4", "videos/101.mp4"], "subset": "unlabeled"})
-    for path in map(project.folder.joinpath, new["path"]):
-        project.write_video(path, int(path.stem))
-    labels = pd.concat([pd.read_csv(project.folder / "labels.csv").assign(subset="train"), new])
-    labels.to_csv(project.folder / "labels.csv", index=False)
-    first = fit(project.run, cores=1).weights
-
-    # The new features have the same name and size, but red is in a different column.
-    (project.folder / "tint.py").write_text(PLUGIN.format(shift=1))
-    project.restart_python()
-    assert fit(project.run, cores=1).weights != first
-    history.restore_model(project.run, int(first.parent.name))
-    project.collect_garbage()
-
-    predicted = Session(project.run).results().query("source == 'predicted'")
-    assert list(predicted["label"]) == ["gray", "red"]

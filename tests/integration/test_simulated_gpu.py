@@ -14,7 +14,6 @@ import numpy as np
 import pandas as pd
 import pytest
 import torch
-from flowdistill.api.runs import open_run
 from packed_boxes import make_packed_boxes, tiny_detector
 from packed_set import PackedSet, make_packed_set, measure_strengths, tiny_modist, tiny_teacher, tiny_training
 from simulated_gpu import HERE, counters, environment, on_gpus, server
@@ -24,6 +23,7 @@ from tiny_backbones import FAMILIES, tiny_backbone, tiny_timm_backbone
 
 from flowdistill import compute_flow, load_model
 from flowdistill.__main__ import main
+from flowdistill.fitting.run_folder import open_run
 from pipeline_lib.config.data import Motion
 from pipeline_lib.config.job_specs import EvaluationSpec, MotionSpec, TrainingSpec
 from pipeline_lib.config.objectives import BUILTIN_OBJECTIVES

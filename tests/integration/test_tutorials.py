@@ -14,10 +14,10 @@ import numpy as np
 import pandas as pd
 import pytest
 from documents import REPOSITORY, blocks
-from flowdistill.api.runs import open_run
 
 from flowdistill import FitResult, load_model
 from flowdistill.__main__ import main
+from flowdistill.fitting.run_folder import open_run
 
 pytestmark = [pytest.mark.slow, pytest.mark.media, pytest.mark.timeout(1500)]
 

@@ -1,6 +1,5 @@
 """Test the commands for a user's own videos as they are used on a Windows laptop. Most tests run on any platform."""
 
-import json
 import os
 import re
 import shutil
@@ -10,9 +9,7 @@ import sysconfig
 import tempfile
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
 from urllib.parse import urljoin
-from urllib.request import ProxyHandler, Request, build_opener
 
 import cv2
 import numpy as np
@@ -26,15 +23,9 @@ from desktop import (
     only_on_windows,
     open_in_excel,
     press_ctrl_c,
-    printed_url,
     wait_until,
 )
-from flowdistill.fitting.history import saved_models
-from flowdistill.fitting.status import read_fit_status
-from flowdistill.study.review.server import create_app
-from flowdistill.study.review.session import Session
 from small_fit import CLASSES, square_frames, write_clips, write_video
-from study_files import coded_bouts, refit
 from tiny_backbones import tiny_backbone
 
 import flowdistill
@@ -143,55 +134,29 @@ def test_an_output_that_is_open_in_excel_is_reported_and_left_unchanged(
     assert set(pd.read_csv(table)["label"]) == set(LABELS.values())
 
 
-@only_on_windows
-def test_no_label_is_lost_while_another_program_has_the_codings_open(project: Path) -> None:
-    session = Session(project / "run")
-    client = create_app(session, "token").test_client()
-    edits = [{"action": "label", "video": video, "label": "跳ぶ"} for video in session.labels.videos]
-
-    assert client.post("/token/edits", json=edits[:1]).status_code == 200
-    assert client.post("/token/edits", json=[{"action": "label", "video": edits[1]["video"], "label": "x"}]).json
-    saved = session.store.records
-    with open_in_excel(project / "run/codings/study.json"):
-        refused = client.post("/token/edits", json=[{"action": "rename", "label": "x", "name": "跳ぶ"}])
-        assert refused.status_code == 423 and "study.json" in refused.text
-        assert Session(project / "run").store.records == saved
-    assert client.post("/token/edits", json=edits[1:2]).status_code == 200
-    assert [record.labels for record in Session(project / "run").store.video_records] == [("跳ぶ",), ("跳ぶ",)]
-
-
-def test_labels_are_exported_from_a_copy_on_another_drive(project: Path, other_drive: Path) -> None:
+def test_a_copy_on_another_drive_is_refitted_with_its_own_clips(project: Path, other_drive: Path) -> None:
     copy = shutil.copytree(project, other_drive / PROJECT)
-    exported = copy / "ラベル.csv"
-    run("review", copy / "run", "-o", exported)
-    run("resolve", "run")
-    shutil.copy(exported, project)
-    run("fit", "run", exported.name, "--dry-run")
-
-    pd.read_csv(exported).assign(label="other").to_csv(project / exported.name, index=False)
-    assert main(["fit", "run", exported.name, "--dry-run"]) == 2
+    (copy / "clips" / LABELS["rise"]).rename(copy / "clips/up")
+    assert set(flowdistill.fit(copy / "run", cores=1).predictions["label"]) == {LABELS["fall"], "up"}
+    assert feature_files(copy / "run").keys() == feature_files(project / "run").keys()
 
 
 def test_fit_finds_recordings_that_were_moved_to_another_drive(tmp_path: Path, other_drive: Path) -> None:
-    labels, study = tmp_path / PROJECT / "events.csv", tmp_path / PROJECT / "run"
+    labels, output = tmp_path / PROJECT / "events.csv", tmp_path / PROJECT / "run"
     videos = [tmp_path / PROJECT / "videos" / name for name in ("a 鼠.mp4", "b.mp4")]
     for seed, video in enumerate(videos):
         write_video(video, square_frames("fall", seed))
     rows = [(str(video.relative_to(labels.parent)), LABELS["fall"], 0.2, 0.4) for video in videos]
     pd.DataFrame(rows, columns=["path", "label", "start", "end"]).to_csv(labels, index=False)
-    run("fit", labels, "-o", study, "--dry-run")
-    archive = Path(shutil.move(videos[0].parent, other_drive / "Archiv 鼠"))
-    (archive / "b.mp4").rename(archive / "renamed.mp4")
-    original = labels.read_bytes()
+    run("fit", labels, "-o", output, "--dry-run")
+    archive = other_drive / "Archiv 鼠"
+    shutil.move(videos[0].parent, archive / "videos")
+    assert main(["fit", str(output), "--dry-run"]) == 2
 
-    refit(run=study, videos=str(archive))
-    assert coded_bouts(study) == {name: [(LABELS["fall"], 0.2, 0.4)] for name in ("a 鼠", "renamed")}
-
-    write_video(archive / "renamed.mp4", square_frames("fall", 7))
-    assert main(["fit", str(study), "--dry-run"]) == 2
-    refit(run=study, accept=[str(archive / "renamed.mp4")])
-    run("fit", study, "--dry-run")
-    assert labels.read_bytes() == original
+    run("fit", output, "--videos", archive, "--dry-run")
+    run("fit", output, "--dry-run")
+    (archive / "videos/b.mp4").rename(archive / "videos/renamed.mp4")
+    assert main(["fit", str(output), "--dry-run"]) == 2
 
 
 def test_a_changed_plugin_in_a_run_needs_approval(project: Path) -> None:
@@ -205,7 +170,7 @@ def test_a_changed_plugin_in_a_run_needs_approval(project: Path) -> None:
     assert main(["fit", "run", "--dry-run"]) == 2
 
     run("trust", "run", "--yes")
-    run("review", "run", "-o", "labels.csv")
+    run("predict", "run", "new")
     plugin.write_text("VERSION = 2\n")
     assert main(["fit", "run", "--dry-run"]) == 2
 
@@ -228,25 +193,20 @@ def test_recordings_can_be_stored_on_two_drives(project: Path, other_drive: Path
         write_recording(video, seed)
     rows = [(str(video), LABELS[label], start, end) for video in videos for label, start, end in EVENTS]
     pd.DataFrame(rows, columns=["path", "label", "start", "end"]).to_csv("events.csv", index=False)
-    sheet = {"file": [*videos, other_drive / "new.mp4"], "subject": ["m1", "m2", "m3", "m4"]}
-    pd.DataFrame(sheet).to_csv("sheet.csv", index=False)
     backbone = tiny_backbone("xclip", project / "my backbone")
-    run("fit", "events.csv", "-o", "study", "--backbone", backbone, "--region", "all=0,0,96,72", "--sheet", "sheet.csv")
+    run("fit", "events.csv", "-o", "detector", "--backbone", backbone)
 
-    outputs = [f"--output=out/found.{suffix}" for suffix in ("csv", "boris", "vtt", "html", "mp4")]
-    run("predict", "study", other_drive / "*.mp4", "--timeline", *outputs, "--summary", "out/summary.csv")
+    outputs = [f"--output=out/found.{suffix}" for suffix in ("csv", "vtt", "html", "mp4")]
+    run("predict", "detector", other_drive / "*.mp4", "--timeline", *outputs)
     events = pd.read_csv("out/found.csv").query("label != 'background'")
     assert list(events["label"]) == [LABELS[label] for label, _, _ in EVENTS]
     np.testing.assert_allclose(events[["start", "end"]], [times for _, *times in EVENTS], atol=0.8)
-    assert set(events["subject"]) == {"m4"}
     link = re.search(r"""[^"';]*new\.mp4""", Path("out/found.html").read_text("utf-8").partition("<video")[2])[0]
     assert urljoin((project / "out/found.html").as_uri(), link) == (other_drive / "new.mp4").as_uri()
 
-    run("review", "study", "--results", "-o", "out/results.csv")
-    for table in ("out/summary.csv", "out/results.csv"):
-        assert set(pd.read_csv(table)["bouts"]) == {2}
+    for table in ("out/found.csv", "detector/held_out.csv"):
         assert b"\r\r" not in Path(table).read_bytes()
-    run("export", "study", "-o", other_drive / "export")
+    run("export", "detector", "-o", other_drive / "export")
 
 
 def test_ctrl_c_stops_fit_and_its_workers_and_a_script_can_resume_it(project: Path) -> None:
@@ -262,7 +222,6 @@ def test_ctrl_c_stops_fit_and_its_workers_and_a_script_can_resume_it(project: Pa
         output = process.communicate(timeout=300)[0]
         wait_until(lambda: all(map(has_exited, children)), 60)
     assert process.returncode != 0 and "Traceback" not in output, output
-    assert read_fit_status(project / "run").phase == "interrupted", output
 
     finished = feature_files(project / "run")
     # The script has no main guard, and on Windows its output is in cp1252.
@@ -293,29 +252,3 @@ def test_flow_stops_with_ctrl_c_resumes_and_replaces_a_changed_video(tmp_path: P
     assert list(folder.parent.iterdir()) == [folder] and len(list(folder.glob("*.jpg"))) == 12
     vertical = np.load(folder / "flow.npy")[:, 1]
     assert vertical.shape == (11, 72, 96) and np.quantile(vertical, 0.01) == pytest.approx(-2, abs=0.5)
-
-
-def test_review_can_cancel_and_restart_training_and_exits_on_ctrl_c(project: Path) -> None:
-    write_video(project / "clips" / LABELS["fall"] / "added.mp4", square_frames("fall", 10))
-    with in_terminal([FLOWDISTILL, "review", "run", "--no-browser"], project) as server:
-        url = printed_url(server)
-        client = build_opener(ProxyHandler({}))
-
-        def request(method: str, route: str) -> Any:
-            with client.open(Request(url + route, method=method)) as response:
-                return json.load(response)
-
-        others = set(psutil.Process(server.pid).children(recursive=True))
-        request("POST", "retrain")
-        wait_until(lambda: request("GET", "retrain")["log"])
-        fit_processes = set(psutil.Process(server.pid).children(recursive=True)) - others
-        assert fit_processes and request("POST", "cancel")["phase"] == "interrupted"
-        wait_until(lambda: all(map(has_exited, fit_processes)), 60)
-        assert list(saved_models(project / "run")) == [1]
-
-        request("POST", "retrain")
-        wait_until(lambda: not request("GET", "retrain")["is_running"], 1200)
-        assert list(saved_models(project / "run")) == [1, 2], request("GET", "retrain")["log"]
-
-        press_ctrl_c(server)
-        assert "Traceback" not in server.communicate(timeout=300)[0]

@@ -11,7 +11,6 @@ from pathlib import Path
 import psutil
 import pytest
 from desktop import has_exited, in_terminal, only_on_windows, open_in_excel, press_ctrl_c, wait_until
-from flowdistill.temporal.regions import names_video
 from hostile_decoder import hostile_probe
 from small_fit import square_frames, write_video
 
@@ -191,7 +190,6 @@ def test_a_video_is_found_by_native_and_portable_paths(tmp_path: Path) -> None:
     assert list(map(index.relative, index.files())) == ["Käfig 0/鼠.mp4", "Käfig 1/鼠.mp4"]
     for name in (str(video), video.as_posix(), "Käfig 1/鼠.mp4", str(Path("Käfig 1/鼠.mp4"))):
         assert index.find(name) == video.as_posix()
-        assert [file for file in index.files() if names_video(name, file)] == [video.as_posix()]
     assert platforms.relative_path(video, tmp_path / "run") == "../Käfig 1/鼠.mp4"
 
 

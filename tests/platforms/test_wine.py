@@ -7,10 +7,7 @@ from pathlib import Path
 import numpy as np
 import pandas as pd
 import pytest
-from desktop import feature_files, in_terminal, printed_url
-from flowdistill.fitting.history import saved_models
-from flowdistill.study.review.session import Session
-from playwright.sync_api import sync_playwright
+from desktop import feature_files, in_terminal
 from small_fit import write_clips
 
 import flowdistill
@@ -37,25 +34,20 @@ def test_a_project_of_clips_moves_to_windows_and_back(tmp_path: Path) -> None:
     project = tmp_path / "on Linux"
     write_clips(project / "Käfig 鼠", range(4))
     flowdistill.fit(project / "Käfig 鼠", project / "run", backbone="none", cores=1)
-    session = Session(project / "run")
-    session.save([{"action": "rename", "label": "rise", "name": "上がる"}])
-    key = next(key for key, video in session.labels.videos.items() if "fall00" in video.name)
-    session.save([{"action": "label", "video": key, "label": "上がる"}])
+    (project / "Käfig 鼠/rise").rename(project / "Käfig 鼠/上がる")
     linux_features = feature_files(project / "run")
 
     project = project.rename(tmp_path / "on Windows")
     write_clips(project / "Käfig 鼠", range(4, 5))
-    # The new clips are in the folder of a class that the page has renamed, which needs a choice.
-    on_windows(project, "flowdistill resolve run --page all")
+    (project / "Käfig 鼠/rise/rise04x.mp4").rename(project / "Käfig 鼠/上がる/rise04x.mp4")
     on_windows(project, "flowdistill fit run --cores 1")
     windows = flowdistill.FitResult.load(project / "run").predictions
-    assert windows["label"].value_counts().to_dict() == {"上がる": 6, "fall": 4}
+    assert windows["label"].value_counts().to_dict() == {"上がる": 5, "fall": 5}
     features = feature_files(project / "run")
     assert linux_features.items() < features.items() and len(features) / len(linux_features) == 10 / 8
 
     project = project.rename(tmp_path / "on Linux again")
-    assert not Session(project / "run").warnings()
-    linux = flowdistill.fit(project / "run", force=True, cores=1).predictions
+    linux = flowdistill.fit(project / "run", cores=1).predictions
     assert feature_files(project / "run") == features
     pd.testing.assert_frame_equal(linux.drop(columns="video"), windows.drop(columns="video"), atol=1e-3)
 
@@ -76,30 +68,8 @@ def test_flow_gives_the_same_result_on_windows_and_keeps_the_videos_that_linux_h
     assert endpoint_errors.mean() < 0.03
 
 
-def delete_an_event_and_retrain(url: str, run: Path) -> None:
-    with sync_playwright() as playwright:
-        browser = playwright.chromium.launch(executable_path=shutil.which("chromium"), args=["--disable-gpu"])
-        page = browser.new_page(viewport={"width": 1366, "height": 768})
-        page.set_default_timeout(600_000)
-        page.goto(url + "#recordings")
-        page.wait_for_function("() => player.readyState > 1")
-        page.locator("#events td").first.click()
-        with page.expect_response("**/edits") as saved:
-            page.keyboard.press("Delete")
-        assert saved.value.ok
-
-        page.wait_for_selector("#stale")
-        page.click("#retrain")
-        page.wait_for_selector("#retrain:disabled")
-        page.wait_for_selector("#retrain:enabled", timeout=1_800_000)
-        assert list(saved_models(run)) == [1, 2], page.text_content("#log pre")
-        page.wait_for_selector("#stale", state="hidden", timeout=120_000)
-        assert page.is_hidden("#error")
-
-
 @pytest.mark.media
-@pytest.mark.skipif(not shutil.which("chromium"), reason="needs `chromium` on PATH")
-def test_windows_finds_the_same_bouts_as_linux(media: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_windows_finds_the_same_events_as_linux(media: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     # Train on two recordings from each of the four days, and also predict on two recordings that are held out.
     events = pd.read_csv(media / "thermal_ceiling/events.csv")
     events = events[events["path"].str.contains("p5_dark[24]")]
@@ -111,24 +81,18 @@ def test_windows_finds_the_same_bouts_as_linux(media: Path, tmp_path: Path, monk
     for path in [*events["path"].unique(), *unseen]:
         shutil.copy(media / "thermal_ceiling" / path, windows / "videos")
     shutil.copytree(windows, linux)
-    predict = "predict run videos/*.mp4 --timeline -o bouts.csv"
+    predict = "predict run videos/*.mp4 --timeline -o predicted.csv"
 
     on_windows(windows, "flowdistill fit events.csv -o run")
-    with in_terminal([WINE, "flowdistill", "review", "run", "--no-browser"], windows) as server:
-        delete_an_event_and_retrain(printed_url(server), windows / "run")
     on_windows(windows, f"flowdistill {predict}")
 
-    # On Linux, only the edit is copied. Everything else is computed from scratch.
     monkeypatch.chdir(linux)
-    flowdistill.fit("events.csv", "run", dry_run=True)
-    shutil.copytree(windows / "run/codings", "run/codings", dirs_exist_ok=True)
-    flowdistill.fit("run")
-    assert not Session(linux / "run").warnings()
+    flowdistill.fit("events.csv", "run")
     assert main(predict.split()) == 0
 
-    bouts = pd.read_csv(linux / "bouts.csv")
-    assert (bouts["label"] != "background").sum() > len(events) / 2
-    pd.testing.assert_frame_equal(pd.read_csv(windows / "bouts.csv"), bouts, atol=0.01)
+    predicted = pd.read_csv(linux / "predicted.csv")
+    assert (predicted["label"] != "background").sum() > len(events) / 2
+    pd.testing.assert_frame_equal(pd.read_csv(windows / "predicted.csv"), predicted, atol=0.01)
 
     features = feature_files(windows / "run")
     assert features.keys() == feature_files(linux / "run").keys()

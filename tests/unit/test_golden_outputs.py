@@ -637,7 +637,7 @@ def test_fuse(case):
 def test_fuse_recordings(tmp_path):
     fitted = synthetic_recordings.fit(tmp_path, synthetic_recordings.events("one.mp4"))
     output = {
-        "probabilities": sketch(fitted.predictions["probabilities"].to_pylist()),
+        "probabilities": sketch(timeline.probabilities.ravel() for timeline in fitted.predictions),
         "transitions": sketch([fitted.tensors["hmm.transitions"]]),
         "metrics": [fitted.results.models["timeline"][name] for name in ("f1_50", "accuracy")],
     }

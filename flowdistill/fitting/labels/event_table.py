@@ -18,7 +18,7 @@ from pipeline_lib.datasets.label_tables import NO_CLASS, LabelTable, parse_span,
 from pipeline_lib.datasets.matching import VIDEO_SUFFIXES, FileIndex, split_suffix, video_id
 from pipeline_lib.datasets.reserved_labels import ANNOTATED, BACKGROUND, UNSCORED
 from pipeline_lib.datasets.schema import UNLABELED, LabelNotes, ListedVideo
-from pipeline_lib.datasets.table_paths import TableIndex
+from pipeline_lib.datasets.table_paths import TableIndex, path_parts
 from pipeline_lib.datasets.times import UNITS_HINT
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.storage import is_remote
@@ -135,11 +135,10 @@ def _rows_by_file(rows: Iterable[_Row], index: TableIndex) -> dict[str, list[_Ro
             continue
         index.refuse_ambiguous([ListedVideo(path, (), (), (path,), path=file)])
 
-        # C:/monday/cam.mp4 and C:/tuesday/cam.mp4 are two recordings, even if only one of them is here.
-        is_exact = index.is_exact(path, file)
         file = spellings.setdefault(file if is_remote(file) else os.path.realpath(file), file)
+        # C:/monday/cam.mp4 and C:/tuesday/cam.mp4 are two recordings, even if only one of them is here.
         for other in {row.path for row in rows_by_file[file]}:
-            if not is_exact or index.relocated(other):
+            if index.relocated(path) and index.relocated(other) and path_parts(path) != path_parts(other):
                 problems.append(f"{path_rows[0].origin}: {path} and {other} both lead to {file}. Correct their paths.")
         rows_by_file[file] += path_rows
     raise_bad_rows(problems)

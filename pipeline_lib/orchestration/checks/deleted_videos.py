@@ -69,7 +69,8 @@ def _has_had_frames(reruns: Reruns, name: str) -> bool:
 def _num_listed_without_file(name: str, dataset: DatasetConfig, table: Path) -> int:
     """Count the accepted videos of a manifest that the annotations still list, and that the folders no longer hold."""
     # These import the video decoders, which most plans do not need.
-    from pipeline_lib.manifest.build import file_index, list_videos
+    from pipeline_lib.datasets.table_paths import file_index
+    from pipeline_lib.manifest.build import list_videos
     from pipeline_lib.manifest.steps import match_files
 
     rows = read_table(table, ["id", "status"]).to_pylist()

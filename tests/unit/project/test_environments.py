@@ -228,7 +228,6 @@ def test_every_rule_with_a_command_names_an_environment_that_exists() -> None:
     for file in set((REPOSITORY / "rules").glob("*.smk")) - {
         REPOSITORY / "rules/batch.smk",
         REPOSITORY / "rules/doctor.smk",
-        REPOSITORY / "rules/fit.smk",
     }:
         text = file.read_text(encoding="utf-8")
         named = re.findall(r'^ +"\.\./envs/(\w+)\.yaml"$', text, re.MULTILINE)

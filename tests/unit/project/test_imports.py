@@ -12,7 +12,7 @@ import pytest
     ("module", "unneeded"),
     [
         ("flowdistill", {"torch", "pydantic"}),
-        ("flowdistill.study.review.server", {"torch", "sklearn", "h5py", "scipy.ndimage", "scipy.sparse"}),
+        ("flowdistill.fitting.run_folder", {"torch", "sklearn"}),
         ("pipeline_lib.orchestration.plan", {"torch", "torchvision"}),
         ("pipeline_lib.report.build", {"torch"}),
         # torchvision imports torch's compiler, which doubles the import time.

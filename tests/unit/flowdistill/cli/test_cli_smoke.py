@@ -119,12 +119,8 @@ CASES = {
     "job report": Case("--spec {report} --root output --output report.html", EVALUATED, "report.html"),
     "job import-weights": Case("--source timm/resnet18 --root output --offline", writes="output/imported/*/resnet18.*"),
     "job download": Case("--spec {download} --output download.json", writes="downloaded/*.mp4"),
-    # These commands are covered by tests/integration/test_fit_loop.py, test_review.py and test_slurm.py.
-    "review": Case("--help", prints="--select"),
-    "history": Case("--help", prints="--restore"),
-    "resolve": Case("--help", prints="--page"),
+    # These commands are covered by tests/integration/test_hostile_folder.py and test_slurm.py.
     "trust": Case(".", prints="needs no approval"),
-    "embed-shard": Case("--help", prints="--threads"),
     "infer-shard": Case("--help", prints="--threads"),
     "fit": Case("{media}/train.csv -o mine --backbone none --folds 2 --dry-run", SYNTHETIC, "mine/config.yaml"),
     "distill": Case("{media}/train.csv -o d3d --preset small --dry-run", prints="train_teacher"),
@@ -170,7 +166,7 @@ CASES = {
     "schema": Case("", prints="schemas"),
 }
 # The list has the README's commands, and the download commands, which install signal handlers.
-ISOLATED_COMMANDS = {"distill", "fit", "review", "predict", "export", "run", "job download", "data download"}
+ISOLATED_COMMANDS = {"distill", "fit", "predict", "export", "run", "job download", "data download"}
 SLOW_COMMANDS = {
     "distill",
     *("doctor", "weights import", "job import-weights"),

@@ -1,38 +1,12 @@
-"""Check the linear algebra behind active learning and out-of-distribution detection against reference solutions."""
+"""Check the linear algebra behind out-of-distribution detection against reference solutions."""
 
 import numpy as np
-import pytest
 import torch
-from flowdistill.study.review.selection import PENALTY, leave_one_out, project
-from scipy.spatial.distance import cdist, pdist
-from sklearn.linear_model import Ridge
-from synthetic_features import SyntheticFeatures
+from scipy.spatial.distance import cdist
 
 from flowdistill.encoders.fitted_model import Familiarity
 from flowdistill.encoders.scene import SceneEncoder
 from flowdistill.runs.spec import EncoderOptions, HeadOptions
-
-TARGETS = np.eye(2, dtype=bool)[[0] * 6 + [1] * 2]
-
-
-def test_the_projection_of_a_few_clips_preserves_their_relative_distances():
-    store = SyntheticFeatures(TARGETS, {"motion.plain": (20, 3.0)})
-    ids = list("abcdefgh")
-    features = store.features("motion.plain", ids).astype(float)
-    expected = pdist(features) / np.sqrt(features.var(axis=0).sum())
-    np.testing.assert_allclose(pdist(project(store, ids)), expected, rtol=1e-3)
-
-
-@pytest.mark.parametrize("multi_label", [False, True])
-def test_leave_one_out_scores_equal_those_of_refitting_without_each_clip(multi_label):
-    points = np.random.default_rng(0).normal(size=(8, 3))
-    inputs = np.column_stack([points, np.ones(8)])
-    weights = np.ones(8) if multi_label else TARGETS @ [4 / 6, 4 / 2]
-
-    scores = leave_one_out(points, TARGETS, multi_label)
-    for is_left_out in np.eye(8, dtype=bool):
-        ridge = Ridge(PENALTY, fit_intercept=False).fit(inputs, TARGETS, weights * ~is_left_out)
-        np.testing.assert_allclose(scores[is_left_out], ridge.predict(inputs[is_left_out]))
 
 
 def test_euclidean_familiarity_is_the_margin_to_the_nearest_reference_even_at_zero_distance():

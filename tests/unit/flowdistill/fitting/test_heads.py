@@ -174,7 +174,7 @@ def test_any_layout_of_groups_and_classes_gives_a_valid_model_or_a_clear_error(c
         return
 
     for split in fitted.splits.folds:
-        predictions = fitted.predict(splits=[split])
+        predictions = predict_held_out(fitted.videos, fitted.models[split])
         was_trained = np.isin(labels[predictions.rows], labels[split.train])
         assert (predictions.probabilities[present[predictions.rows]][was_trained] > 0.5).all()
 
@@ -189,11 +189,13 @@ def test_the_labels_of_a_fold_do_not_change_its_predictions():
     present = one_hot(90, 3)
     source = SyntheticFeatures(present, {"motion.plain": (30, 2), "appearance.global": (10, 1.5)})
     first = cross_validate(present, source)
-    expected = first.predict(splits=first.splits.folds[:1])
+    expected = predict_held_out(first.videos, first.models[first.splits.folds[0]])
     shuffled = present.copy()
     shuffled[expected.rows] = np.random.default_rng(0).permutation(present[expected.rows])
     second = cross_validate(shuffled, source)
-    np.testing.assert_array_equal(second.predict(splits=second.splits.folds[:1]).probabilities, expected.probabilities)
+    np.testing.assert_array_equal(
+        predict_held_out(second.videos, second.models[second.splits.folds[0]]).probabilities, expected.probabilities
+    )
 
 
 @pytest.mark.slow

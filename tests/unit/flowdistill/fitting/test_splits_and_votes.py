@@ -285,16 +285,6 @@ def test_clips_without_a_class_are_stratified_like_a_class():
     assert list(inner_folds(np.array([0, 1, 2, *[0] * 6]), present)[3:]) == [0, 0, 1, 1, 2, 2]
 
 
-def test_an_accepted_clip_is_trained_on_but_evaluated_only_in_the_test_set():
-    spec = SPEC.model_copy(update={"accepted_suggestions": ["0", "1"]})
-    videos = labeled_videos(classes([0, 1] * 6))
-    videos.table.loc[0, f"subset_{SPEC.final_split}"] = "validation"
-
-    splits = split_videos(spec, videos)
-    assert list(sum(fold.held_out for fold in splits.folds)) == [0, 0, *[1] * 10]
-    assert splits.final.held_out[0] and splits.final.train[1]
-
-
 @pytest.mark.parametrize("group_size", [3, 20])
 def test_each_used_encoder_gets_one_cosine_detector_and_each_measurement_a_radius(group_size):
     present = classes([0, 1] * 10)

@@ -1,8 +1,6 @@
-"""Run the stages of `fit` in one process, and check the stored features, the model, its report and its history."""
+"""Run the stages of `fit` in one process, and check the stored features, the model and its report."""
 
-import json
 import re
-import shutil
 from dataclasses import replace
 from pathlib import Path
 
@@ -12,37 +10,30 @@ import psutil
 import pytest
 import simplejpeg
 import torch
-from flowdistill.api.runs import open_run
-from flowdistill.fitting.status import clear_fit_status, read_fit_status
-from flowdistill.study.extension import StudyExtension
-from flowdistill.temporal.agreement_scores import Agreement
 from small_fit import square_frames, write_clips, write_video
 from synthetic_features import motion_spec
 
 from flowdistill import FitResult, RunFeatures, fit, load_model
 from flowdistill.encoders.rows import BLOCK_ROWS, RowWriter
 from flowdistill.encoders.store import FeatureStore
-from flowdistill.fitting import history
 from flowdistill.fitting.evaluation import FitEvaluation, read_results
 from flowdistill.fitting.features import extract
 from flowdistill.fitting.features.embed import PREVIEW_FRAMES
-from flowdistill.fitting.features.extract import extract_features, missing_batches, run_cluster_job
+from flowdistill.fitting.features.extract import extract_features, missing_batches
 from flowdistill.fitting.report import (
     clips_report,
-    describe_model,
     evaluations,
-    measures_verdict,
     next_commands,
     results_text,
     sentences,
     table,
-    write_held_out,
 )
-from flowdistill.fitting.run_folder import infer_dataset, is_up_to_date
-from flowdistill.runs.options import FitOptions
+from flowdistill.fitting.run_folder import open_run, stale_export_warning
+from flowdistill.runs.held_out import write_predictions
 from flowdistill.runs.spec import FeatureRequest
 from pipeline_lib.artifacts.checksums import write_checked_json
 from pipeline_lib.artifacts.layout import SUMMARY
+from pipeline_lib.artifacts.progress import Progress
 from pipeline_lib.artifacts.provenance import artifact_digest, read_metadata
 from pipeline_lib.utils.errors import UserError
 
@@ -52,12 +43,13 @@ def run_stages(folder: Path, labels: pd.DataFrame) -> FitResult:
 
 
 @pytest.mark.slow
-def test_the_evaluation_report_and_history_of_a_clip_model_are_consistent(tmp_path, capsys, caplog):
+def test_the_evaluation_and_the_report_of_a_clip_model_are_consistent(tmp_path):
     write_clips(tmp_path, range(5))
     paths = sorted(tmp_path.glob("*/*.mp4"))
     labels = pd.DataFrame({"path": paths, "label": ["fall"] * 5 + ["rise"] * 5, "group": [*"abcde"] * 2})
     first = run_stages(tmp_path, labels)
     assert (first.metrics["top1"], len(first.predictions)) == (1, 10)
+    first_digest = artifact_digest(first.weights)
 
     # The test set has four clips, and the last one has a wrong label.
     labels["subset"] = ["train", "train", "train", "test", "test"] * 2
@@ -68,7 +60,7 @@ def test_the_evaluation_report_and_history_of_a_clip_model_are_consistent(tmp_pa
     results = read_results(second.weights)
     assert (results.score, results.held_out, results.num_train, results.num_evaluated) == (0.75, "test", 6, 4)
     assert (list(results.models), results.gain) == (["motion"], None)
-    assert artifact_digest(first.weights) != artifact_digest(second.weights)
+    assert first_digest != artifact_digest(second.weights)
     assert read_metadata(second.weights)["evaluations"]["test set"]["metrics"]["top1"] == 0.75
 
     # The saved model is the evaluated one.
@@ -88,55 +80,31 @@ def test_the_evaluation_report_and_history_of_a_clip_model_are_consistent(tmp_pa
         assert shown in page
     store = FeatureStore(spec)
     # A class that is never predicted has an empty column in the confusion matrix.
-    always_fall = pd.read_parquet(second.weights.with_name("predictions.parquet")).assign(prediction="fall")
-    page = clips_report(results, always_fall, store, spec.manifest)
+    always_fall = second.predictions.assign(id=store.ids[0], prediction="fall", probabilities=[np.array([1, 0])] * 4)
+    page = clips_report(results, always_fall, store, spec)
     assert re.findall(r'<td style="--fraction[^>]*>(\d*)', page) == ["3", "", "1", ""]
     height, width, _ = simplejpeg.decode_jpeg(store.preview(store.ids[0])).shape
     assert width / height == pytest.approx(PREVIEW_FRAMES * 4 / 3, abs=0.05)
 
-    # Adding the same model again does not create a third entry.
-    history.add_model(run, second.weights)
-    assert history.saved_models(run) == {1: first.weights, 2: second.weights}
+    # The first result must not pass off the second model as its own.
+    with pytest.raises(UserError, match="replaced"):
+        _ = first.model
     model.export(run / "export", onnx=False)
-    assert not history.stale_export_warning(run)
-    assert is_up_to_date(run, StudyExtension())
-    history.restore_model(run, 1)
-    assert not is_up_to_date(run, StudyExtension())
-    assert FitResult.load(run) == first
-    assert history.stale_export_warning(run)
-    assert re.search(r"1 \(current\).* 10 +100\.0 .*\n *2 +\d.* 6 +75\.0 ", history.history_text(run))
-    with pytest.raises(UserError, match="1, 2"):
-        history.restore_model(run, 3)
+    assert not stale_export_warning(run)
 
-    # A refit without changes restores the latest model, without training or printing the dataset summary again.
-    assert "Training" in caplog.text and "Classes" in caplog.text
-    caplog.clear()
-    assert fit(run, verbose=True).weights == second.weights
-    assert "Training" not in caplog.text
-    printed = capsys.readouterr().out
-    assert "75.0" in printed and "Classes" not in printed and "Next" not in printed
-    history.restore_model(run, 1)
-    spec = open_run(run)
-
-    # A refit with too few labels leaves the stored labels and the model unchanged.
-    too_few = run_stages(tmp_path, labels.assign(label="fall"))
-    with pytest.raises(UserError, match="fall"):
-        _ = too_few.model
-    assert open_run(run) == spec
+    # A refit that fails in the last step leaves every file as it was.
+    files = {path: path.read_bytes() for path in run.iterdir() if path.is_file() and path.suffix != ".lock"}
+    with pytest.raises(UserError, match="too few sources"):
+        run_stages(tmp_path, labels.assign(label=["fall", *[""] * 8, "rise"], group="a", subset=""))
+    assert {path: path.read_bytes() for path in run.iterdir() if path.is_file() and path.suffix != ".lock"} == files
+    assert open_run(run) == spec and FitResult.load(run) == second
     assert list(spec.manifest.parent.glob("[0-9a-f]" * 8)) == [spec.manifest]
 
-    # A damaged model must not hide the other models in the history.
-    second.weights.with_name("results.json").write_text("{}")
-    assert "results.json" in history.history_text(run)
-    second.weights.with_name("results.json").unlink()
-    assert re.search(r"1 \(current\).* 100\.0 .*\n *2 .*results\.json", history.history_text(run))
-
-    # The number of a deleted model is never reused.
-    shutil.rmtree(second.weights.parent)
-    assert fit(run).weights.parent.name == "3"
-    shutil.rmtree(first.weights.parent)
-    (run / "models/.last_number").unlink()
-    assert fit(run, folds=3).weights.parent.name == "4"
+    # Results that belong to another model are never shown, and the suggested refit restores them.
+    (run / "results.json").write_text("{}")
+    with pytest.raises(UserError, match="flowdistill fit"):
+        FitResult.load(run)
+    assert fit(run) == second
 
 
 @pytest.mark.parametrize("window", [None, 1.0], ids=["clips", "recordings"])
@@ -180,7 +148,6 @@ def test_the_table_has_percentages_and_ends_with_the_saved_model():
 def test_motion_is_credited_only_if_the_interval_excludes_zero(mean, verdict):
     results = replace(RESULTS, gain={"mean": mean, "interval": [mean - 0.1, mean + 0.1]})
     assert re.search(f"{verdict}.*{re.escape(f'{100 * mean:+.1f}')}", results_text(results))
-    assert verdict not in results_text(results, previous=results)
 
 
 @pytest.mark.parametrize(
@@ -206,13 +173,7 @@ def test_the_summary_mentions_excluded_data_and_a_useless_model():
     assert re.search(r"52 videos.*motion.*Left out.*appearance", text["final"])
     assert set(text) == {"evaluation", "final"}
     assert "warning" in sentences(replace(RESULTS, models={"both": {"top1": 0}}))
-    assert "--timeline" not in next_commands(RESULTS)[0]
-
-
-def test_a_refit_names_its_views_only_if_they_have_changed():
-    reweighted = replace(RESULTS, weights={view: 2 * weight for view, weight in RESULTS.weights.items()})
-    assert "motion" not in results_text(reweighted, previous=RESULTS)
-    assert "activity" in results_text(replace(RESULTS, weights={"activity": 1.0}), previous=RESULTS)
+    assert "--timeline" not in next_commands(RESULTS, "run")[0]
 
 
 @pytest.mark.parametrize("weight", [0.0, 1.0])
@@ -233,39 +194,9 @@ def test_truncated_features_are_extracted_again(tmp_path):
     np.testing.assert_array_equal(FeatureStore(spec).features("motion.plain", ["a"]), expected)
 
 
-def test_the_methods_text_names_only_the_classes_that_use_a_threshold():
-    text = describe_model(replace(RESULTS, threshold_weights={"freeze": 0.25, "groom": 0}))
-    assert re.search("freeze.*25%", text)
-    assert "groom" not in text
-
-
-@pytest.mark.parametrize(("name", "flag"), [("regions", "--region"), ("sheet", "--sheet"), ("videos", "--videos")])
-def test_a_missing_input_is_reported_with_the_flag_that_sets_it(name, flag, tmp_path):
-    options = FitOptions(labels=str(tmp_path), **{name: str(tmp_path / "gone")})
-    with pytest.raises(UserError, match=rf"gone.*{flag}\b"):
-        infer_dataset(tmp_path / "run", options, StudyExtension())
-
-
-@pytest.mark.parametrize(
-    ("verdicts", "answer"),
-    [(["excellent", "good"], "Yes"), (["good", "poor"], "Some"), (["not validated", "moderate"], "No"), ([], "Not")],
-)
-def test_the_verdict_on_measures_reflects_the_agreement_of_each_measure(verdicts, answer):
-    tile = measures_verdict([Agreement(f"class{index}", "bouts", one) for index, one in enumerate(verdicts)])
-    assert tile.answer.split()[0] == answer
-    assert re.findall(r"(\w[\w ]+):", tile.detail.lower()) == verdicts
-    assert re.findall(r"class(\d)", tile.detail) == list("01"[: len(verdicts)])
-
-
-def test_the_methods_text_states_what_was_held_out():
-    assert re.search(r"52.*3-fold.*41.*0\.75.*0\.60.*0\.90", describe_model(RESULTS))
-    assert "same recordings" in describe_model(replace(RESULTS, is_split_by_time=True))
-    assert "fold" not in describe_model(replace(RESULTS, held_out="test"))
-
-
-def test_the_summary_names_thresholds_and_measures():
-    results = replace(RESULTS, threshold_weights={"freeze": 0.5, "groom": 0}, agreement=(Agreement("rear", "bouts"),))
-    assert [name in results_text(results) for name in ("freeze", "groom", "rear")] == [True, False, True]
+def test_the_summary_names_only_the_classes_that_use_a_threshold():
+    results = replace(RESULTS, threshold_weights={"freeze": 0.5, "groom": 0})
+    assert [name in results_text(results) for name in ("freeze", "groom")] == [True, False]
 
 
 @pytest.fixture(scope="module")
@@ -294,12 +225,12 @@ def test_multi_label_mistakes_are_ranked_by_the_wrong_class(trimmed, tmp_path):
     rows = [("x|y", "x", [0.99, 0.3]), ("x", "x|y", [0.99, 0.8]), ("", "y", [0.1, 0.6]), ("x", "", [0.1, 0.2])]
     rows += [("y", "x", [0.55, 0.01]), ("x", "x", [0.9, 0.1])]
     predictions = pd.DataFrame(rows, columns=["label", "prediction", "probabilities"])
-    predictions = predictions.assign(id="a", video="a.mp4", start=0.2, end=0.8, group="a", subset="train")
+    predictions = predictions.assign(id="a", video="a.mp4", start=0.2, end=0.8, group="a")
     results = replace(RESULTS, classes=["x", "y"], per_class={}, gain={"mean": 0.2, "interval": [0.1, 0.3]})
     split = {"check": "split", "level": "info", "found": "", "num_videos": 6, "done": ""}
     write_checked_json(tmp_path / SUMMARY, {"digest": "", "classes": ["x", "y"], "findings": [split]})
 
-    page = clips_report(results, predictions, FeatureStore(trimmed), tmp_path)
+    page = clips_report(results, predictions, FeatureStore(trimmed), trimmed.model_copy(update={"manifest": tmp_path}))
     assert re.findall(r"<b>(\S+)</b>.*>(\S+)</b>, (\d+)%", page) == [
         ("x", "nothing", "90"),
         ("x", "x|y", "80"),
@@ -309,8 +240,21 @@ def test_multi_label_mistakes_are_ranked_by_the_wrong_class(trimmed, tmp_path):
     ]
     assert "+20.0" in page and "2 classes" in page
 
-    write_held_out(tmp_path / "held_out.csv", predictions, results)
+    write_predictions(tmp_path / "held_out.csv", predictions, results.classes)
     assert list(pd.read_csv(tmp_path / "held_out.csv").iloc[0]) == ["a.mp4", 0.2, 0.8, "a", "x|y", "x", 0.99, 0.3]
+
+
+@pytest.fixture
+def progress_bars(monkeypatch):
+    """Collect the progress bars of the feature extraction."""
+    bars = []
+
+    def progress(*arguments):
+        bars.append(Progress(*arguments))
+        return bars[-1]
+
+    monkeypatch.setattr(extract, "Progress", progress)
+    return bars
 
 
 def broken_recordings(folder, *durations):
@@ -323,29 +267,12 @@ def broken_recordings(folder, *durations):
     return spec.model_copy(update={"footage": footage})
 
 
-def test_the_longest_recording_comes_first_and_the_status_counts_seconds(tmp_path):
+def test_the_longest_recording_comes_first_and_the_progress_counts_seconds(tmp_path, progress_bars):
     spec = broken_recordings(tmp_path, 7, 30, 12)
     assert [batch[0].footage.seconds for batch in missing_batches(spec)] == [30, 12, 7]
     extract_features(spec, 1)
-    status = read_fit_status(tmp_path)
-    assert (status.count, status.total, status.unit) == (49, 49, "seconds")
-    for _ in range(2):
-        clear_fit_status(tmp_path)
-    assert read_fit_status(tmp_path) is None
-
-
-def test_cluster_jobs_cover_each_recording_once(tmp_path, monkeypatch):
-    outcomes = []
-
-    def submit(rules, folder, outputs, profile):
-        for output in outputs:
-            run_cluster_job(folder / output.replace("rejected", "job"), folder / output, 1)
-            outcomes.append(json.loads((folder / output).read_text()))
-
-    monkeypatch.setattr("flowdistill.inference.batch.submit", submit)
-    spec = broken_recordings(tmp_path, 1000, 1500, 2000)
-    assert extract_features(spec, 1, Path("slurm")).keys() == spec.footage.keys()
-    assert list(map(len, outcomes)) == [2, 1]
+    [bar] = progress_bars
+    assert (bar.count, bar.total) == (49, 49)
 
 
 @pytest.mark.parametrize(
@@ -379,10 +306,9 @@ def test_a_folder_that_is_not_a_run_is_refused(tmp_path):
     for function in (fit, open_run, FitResult.load):
         with pytest.raises(UserError, match=r"--output|flowdistill fit"):
             function(tmp_path)
-    assert not is_up_to_date(tmp_path, StudyExtension())
 
 
-def test_stored_windows_count_as_done_but_are_deleted_if_their_recording_changes(tmp_path):
+def test_stored_windows_count_as_done_but_are_deleted_if_their_recording_changes(tmp_path, progress_bars):
     spec = broken_recordings(tmp_path, 3600)
     [[request]] = missing_batches(spec)
     writer = RowWriter(spec.layout.video_features(request.key))
@@ -393,5 +319,5 @@ def test_stored_windows_count_as_done_but_are_deleted_if_their_recording_changes
     (tmp_path / "3600.mp4").write_text("changed")
     with pytest.raises(UserError, match=r"3600\.mp4 changed"):
         extract_features(spec, 1)
-    assert read_fit_status(tmp_path).count == 0.5 * BLOCK_ROWS
+    assert progress_bars[0].count == 0.5 * BLOCK_ROWS
     assert RowWriter(spec.layout.video_features(request.key)).num_rows == 0

@@ -21,9 +21,9 @@ from flowdistill.fitting.classifiers.thresholds import Thresholds
 from flowdistill.fitting.recordings import postprocessing
 from flowdistill.fitting.recordings.postprocessing import choose_decoder
 from flowdistill.fitting.recordings.steps import GAP_STEPS, Steps, split_steps
-from flowdistill.fitting.run_folder import RunState, unused_files
+from flowdistill.fitting.run_folder import save_inputs, unused_files
 from flowdistill.inference import hmm
-from flowdistill.runs.options import FitOptions, write_options
+from flowdistill.runs.options import FitOptions
 from flowdistill.runs.spec import EncoderOptions
 from pipeline_lib.utils.errors import TooFewLabels
 
@@ -216,8 +216,7 @@ def test_steps_and_stored_windows_count_from_the_first_frame(tmp_path):
     assert list(np.flatnonzero(steps.pair_labels[..., 1])) == list(range(52, 64))
     assert steps.known_pairs(np.array([17, 18])).tolist() == [[True, True]] * 4 + [[False, False]] * 4
 
-    write_options(spec.run, FitOptions(labels=str(tmp_path / "events.csv")))
-    RunState(spec=spec).write()
+    save_inputs(spec, FitOptions(labels=str(tmp_path / "events.csv")))
     features = RunFeatures(spec.run)
     assert list(features.samples["second"][:2]) == [3.25, 3.75]
     assert (
@@ -320,7 +319,7 @@ def test_the_batched_search_equals_decoding_each_run_with_the_labels_of_the_othe
 
 @pytest.mark.parametrize("error", [-1, 1])
 def test_each_class_gets_an_offset_that_corrects_its_total_duration(error, steps, model, monkeypatch):
-    monkeypatch.setattr(postprocessing, "MIN_BIAS_BOUTS", 1)
+    monkeypatch.setattr(postprocessing, "MIN_BIAS_EVENTS", 1)
     # The evidence for a class rises and falls gradually, and is biased for the first class only.
     distances = np.column_stack([_signed_distance(column) for column in steps.pair_labels[:, 1].T.astype(bool)])
     logits = np.column_stack([np.zeros(len(distances)), (distances + [1.2 * error, 0]).repeat(hmm.PHASES, axis=1)])
@@ -336,13 +335,13 @@ def _signed_distance(mask: np.ndarray) -> np.ndarray:
     return np.where(mask, distance_transform_edt(mask) - 0.5, 0.5 - distance_transform_edt(~mask))
 
 
-def test_adjacent_bouts_of_one_class_are_told_apart_and_no_bout_spans_two_recordings(steps):
+def test_adjacent_events_of_one_class_are_told_apart_and_no_event_spans_two_recordings(steps):
     small = with_states(steps, "01231?23", "3345600")
-    bouts = small._bouts(np.flatnonzero(small.targets.is_labeled))
-    assert bouts.tolist() == [-1, 0, 0, 0, 1, 2, 2, 3, 3, 4, 4, 4, -1, -1]
+    numbers = small._event_numbers(np.flatnonzero(small.targets.is_labeled))
+    assert numbers.tolist() == [-1, 0, 0, 0, 1, 2, 2, 3, 3, 4, 4, 4, -1, -1]
 
 
-def test_thousands_of_bouts_all_have_weight_and_are_tuned_on_one_inner_fold(steps):
+def test_thousands_of_events_all_have_weight_and_are_tuned_on_one_inner_fold(steps):
     large = with_states(steps, *["0012300456" * 200] * 12)
     train = np.ones(24_000, bool)
     split = large.split(train, ~train, class_weights=True)

@@ -6,10 +6,6 @@ import numpy as np
 import pandas as pd
 import pytest
 import torch
-from flowdistill.study.codings.store import CodingStore
-from flowdistill.study.extension import StudyExtension
-from flowdistill.study.review.recordings_view import Recordings
-from flowdistill.temporal.colors import PALETTE
 from synthetic_recordings import FEATURE, events, fit, write_run
 
 from flowdistill.encoders import base
@@ -42,15 +38,6 @@ def test_a_held_out_set_is_scored_by_a_model_that_never_saw_its_labels(subset: s
     assert (alarms["recall"], alarms["false_alarms_per_hour"]) == (0, pytest.approx(6 * 60))
 
 
-@pytest.mark.usefixtures("no_report")
-def test_accepted_suggestions_are_trained_on_but_not_scored(tmp_path: Path) -> None:
-    accepted = events("two.mp4").assign(label=lambda table: "accepted:" + table["label"])
-    fitted = fit(tmp_path, pd.concat([events("one.mp4"), events("two.mp4"), accepted]))
-    alarms = fitted.results.thresholds["0.5"]
-    assert (alarms["events"], alarms["recall"]) == (6, 1)
-    assert (fitted.results.num_train, fitted.results.is_split_by_time) == (2, False)
-
-
 @pytest.mark.slow
 def test_only_annotated_time_is_scored_but_all_time_is_predicted(tmp_path: Path) -> None:
     span = pd.DataFrame([{"path": "one.mp4", "label": "annotated", "start": 0, "end": 20}])
@@ -61,11 +48,11 @@ def test_only_annotated_time_is_scored_but_all_time_is_predicted(tmp_path: Path)
     alarms = fitted.results.thresholds["0.5"]
     assert (alarms["events"], alarms["recall"], alarms["false_alarms_per_hour"]) == (8, 1, 0)
 
-    rows = {Path(row["video"]).stem: row for row in fitted.predictions.to_pylist()}
+    timelines = {Path(timeline.video).stem: timeline for timeline in fitted.predictions}
     for id in ("one", "same"):
         middles = 2 * events(id)["start"] + 3
-        assert list(np.reshape(rows[id]["probabilities"], (-1, 3)).argmax(axis=1)[4 * middles]) == [1, 2] * 3
-    unfamiliar = {id: np.mean(row["unfamiliar"]) for id, row in rows.items()}
+        assert list(timelines[id].probabilities.argmax(axis=1)[4 * middles]) == [1, 2] * 3
+    unfamiliar = {id: np.mean(timeline.unfamiliar) for id, timeline in timelines.items()}
     assert unfamiliar == {"one": 0, "two": 0, "same": 0, "other": 1}
 
 
@@ -90,18 +77,14 @@ def fitted(tmp_path_factory: pytest.TempPathFactory) -> Fitted:
 
 
 def test_every_decodable_recording_is_predicted_and_an_unrelated_one_is_flagged(fitted: Fitted) -> None:
-    unfamiliar = {Path(row["video"]).stem: np.mean(row["unfamiliar"]) for row in fitted.predictions.to_pylist()}
+    unfamiliar = {Path(timeline.video).stem: np.mean(timeline.unfamiliar) for timeline in fitted.predictions}
     assert unfamiliar == pytest.approx({"one": 0, "held": 0, "other": 1}, abs=0.05)
     assert (list(fitted.results.rejected), fitted.results.missing.keys()) == (["bad"], unfamiliar.keys())
 
 
-def test_the_model_stores_its_classes_and_their_held_out_errors(fitted: Fitted) -> None:
+def test_the_model_stores_only_the_features_that_it_uses(fitted: Fitted) -> None:
     assert (fitted.results.score, fitted.results.threshold_weights) == (1, {"a": 0, "b": 0})
     assert (fitted.config.features, fitted.config.thresholds, fitted.config.aspect_ratios) == ((FEATURE,), None, ())
-    assert fitted.config.colors == PALETTE[:2]
-    bouts = [agreement for agreement in fitted.config.agreement if agreement.measure == "bouts"]
-    assert [(agreement.label, agreement.num_bouts) for agreement in bouts] == [("a", 6), ("b", 6)]
-    assert all(agreement.kappa > 0.5 for agreement in bouts)
 
 
 @pytest.mark.usefixtures("no_report")
@@ -110,7 +93,7 @@ def test_test_labels_do_not_affect_the_weights(fitted: Fitted, tmp_path: Path) -
     relabeled = pd.concat([held_out.assign(label="a"), held_out.assign(label="b", end=held_out["end"] + 4)])
     second = fit_with_test_set(tmp_path, relabeled)
     assert (fitted.results.num_train, fitted.results.num_evaluated) == (1, 1)
-    assert fitted.config.model_dump(exclude={"agreement"}) == second.config.model_dump(exclude={"agreement"})
+    assert fitted.config == second.config
     for name, tensor in fitted.tensors.items():
         assert tensor.equal(second.tensors[name]), name
 
@@ -118,7 +101,7 @@ def test_test_labels_do_not_affect_the_weights(fitted: Fitted, tmp_path: Path) -
 @pytest.mark.slow
 def test_held_out_probabilities_are_those_of_the_saved_model_without_the_missing_windows(tmp_path: Path) -> None:
     spec = write_run(tmp_path, pd.concat([events("one.mp4"), events("held.mp4", "test")]), missing=[(23, 28)])
-    fitted = fit_timelines(spec, StudyExtension())
+    fitted = fit_timelines(spec)
     model = FusedModel(fitted.config, fitted.tensors, torch.device("cpu"))
     features = FeatureStore(spec).features(FEATURE.name, ["held"])
     scores = np.stack([model.heads.classify({FEATURE.name: row})["scores"] for row in features])
@@ -126,8 +109,8 @@ def test_held_out_probabilities_are_those_of_the_saved_model_without_the_missing
     scores[45:57] = 0
     expected = hmm.refine(hmm.decode(scores, **model.hmm), np.zeros((120, 4, 2)), model.threshold_weights, False)
 
-    (row,) = [row for row in fitted.predictions.to_pylist() if row["video"].endswith("held.mp4")]
-    np.testing.assert_allclose(row["probabilities"], expected.ravel(), atol=1e-3)
+    (timeline,) = [timeline for timeline in fitted.predictions if timeline.video.endswith("held.mp4")]
+    np.testing.assert_allclose(timeline.probabilities, expected.reshape(timeline.probabilities.shape), atol=1e-3)
 
 
 def test_a_model_warns_once_the_code_of_its_features_has_changed(
@@ -172,20 +155,3 @@ def test_overlapping_events_are_all_scored(tmp_path: Path) -> None:
     assert (alarms["events"], alarms["recall"]) == (12, 1)
     assert fitted.config.thresholds == (0.5,) * 4
     assert (fitted.results.held_out, fitted.results.is_split_by_time) == ("test", False)
-
-
-@pytest.mark.usefixtures("no_report")
-def test_agreement_excludes_training_subjects_if_there_is_a_test_set(tmp_path: Path) -> None:
-    labels = pd.concat([events("one.mp4").assign(subject="1"), events("held.mp4", "test").assign(subject="2")])
-    assert {agreement.num_subjects for agreement in fit(tmp_path, labels).results.agreement} == {1}
-
-
-def test_missing_video_is_marked_unknown_even_before_training(tmp_path: Path) -> None:
-    labels = pd.concat([events("one.mp4").assign(coder=coder) for coder in ("Ann", "Ben")])
-    spec = write_run(tmp_path, labels, missing=[(0, 3)])
-    results = Recordings(spec, None, CodingStore(None)).results()
-
-    row = results.table().loc[0]
-    assert (row["missing_seconds"], row["observed_seconds"], row["duration_verdict"]) == (3, 57, "incomplete")
-    assert np.isnan(row["latency_seconds"])
-    assert results.agreement()["compared_seconds"][0] == 57

@@ -1,15 +1,13 @@
-"""Test the scoring of held-out timelines: unknown and missing time, point events, the baseline and count agreement."""
+"""Test the scoring of held-out timelines: unknown and missing time, point events and the baseline."""
 
 from dataclasses import replace
 
 import numpy as np
 import pytest
-from flowdistill.study.measures.ethogram import Ethogram, RaterPair
-from flowdistill.study.measures.rater_comparison import Raters, compare_raters
-from flowdistill.study.measures.results import StudyResults
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from scipy.optimize import linear_sum_assignment
+from synthetic_features import SPEC
 
 from flowdistill.fitting import timeline_report
 from flowdistill.fitting.report import table
@@ -71,7 +69,7 @@ def test_a_class_that_nobody_scored_has_no_false_alarms() -> None:
     assert (masked["false_alarms_per_hour"], masked["f1_50"], masked["accuracy"]) == (0, 1, 1)
 
 
-def test_false_seconds_per_hour_count_long_false_alarms_and_overlong_bouts() -> None:
+def test_false_seconds_per_hour_count_long_false_alarms_and_overlong_events() -> None:
     results = summarize([compare("aaaaaaaa", "........"), compare("bbbb....", "bb......")])
     assert results.metrics["false_seconds_per_hour"] == pytest.approx(3600 * 10 / 16)
     assert results.per_class["b"]["false_seconds_per_hour"] == pytest.approx(3600 * 2 / 16)
@@ -90,7 +88,7 @@ def test_the_baseline_always_predicts_the_most_frequent_class(truth: str, name: 
     assert (baseline["model"], baseline["frame acc."], baseline["found"]) == (f"always {name}", "75.0", found)
 
 
-def test_the_report_shows_the_error_of_each_measure_and_the_worst_recording(tmp_path, monkeypatch):
+def test_the_report_shows_the_best_the_median_and_the_worst_recording(tmp_path):
     num_recordings = 10
     # Each prediction lasts one second too long, so the first recording is the worst.
     comparisons = []
@@ -99,29 +97,13 @@ def test_the_report_shows_the_error_of_each_measure_and_the_worst_recording(tmp_
         comparisons.append(replace(comparison, id=f"video{length}"))
     split = {"check": "split", "level": "info", "found": "", "num_videos": num_recordings, "done": ""}
     write_checked_json(tmp_path / SUMMARY, {"digest": "", "classes": ["a", "b"], "findings": [split]})
-    figures = []
-    monkeypatch.setattr(timeline_report, "svg", lambda figure, *_: figures.append(figure))
+    results = replace(summarize(comparisons), classes=("background", "a", "b"))
 
-    pairs = []
-    for one in comparisons:
-        truth = replace(Ethogram.from_timeline(one.truth), group=one.id)
-        pairs.append(RaterPair(truth, Ethogram.from_timeline(one.predicted)))
-    comparison = compare_raters(Raters("hand coding", "model", pairs, "predicted"), ["a", "b"])
-    study = StudyResults([pair.other for pair in pairs], [comparison])
-    results = replace(summarize(comparisons), agreement=comparison.agreements, classes=("background", "a", "b"))
-
-    page = timeline_report.timelines_report(results, comparisons, study, tmp_path)
+    page = timeline_report.timelines_report(results, comparisons, SPEC.model_copy(update={"manifest": tmp_path}))
     assert "2 classes" in page
-    assert "good, bias +1.00 s" in page
     assert f"Median: video{num_recordings // 2 + 1}," in page
     assert "Worst: video1, F1@0.5 0.0" in page
     assert f"Best: video{num_recordings}, F1@0.5 100.0" in page
-
-    _, durations, latencies = (axes.lines[1:] for axes in figures[0].axes)
-    seconds = np.arange(1, num_recordings + 1) / 2
-    np.testing.assert_allclose(np.sort(durations[0].get_data()), [seconds, seconds + 1])
-    # A class that never occurs has no latencies to compare.
-    assert [len(dots.get_xdata()) for dots in latencies] == [num_recordings]
 
 
 def test_an_empty_prediction_is_correct_if_there_are_no_events() -> None:

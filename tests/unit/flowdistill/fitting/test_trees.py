@@ -46,7 +46,7 @@ def test_unknown_labels_are_not_negative_examples():
 
 @pytest.fixture(scope="module")
 def exploration(tmp_path_factory):
-    """Fit a model of short bouts that only the place of the subject defines. The camera shifts between trials."""
+    """Fit a model of short events that only the place of the subject defines. The camera shifts between trials."""
     folder = tmp_path_factory.mktemp("exploration")
     rows = []
     for seed in range(4):

@@ -77,7 +77,7 @@ def test_a_module_needs_approval_too(tmp_path: Path) -> None:
         run_plugins(tmp_path / "run")
 
 
-@pytest.mark.parametrize("name", ["cache", "Cache", "cache/features/ab", "models/1", ".a.csv.part/b/.c.part/blob"])
+@pytest.mark.parametrize("name", ["cache", "Cache", "cache/features/ab", "export/old", ".a.csv.part/b/.c.part/blob"])
 def test_a_link_is_approved_only_with_its_target(tmp_path: Path, name: str) -> None:
     run = tmp_path / "run"
     write_options(run, FitOptions(labels="labels.csv"))
@@ -95,19 +95,6 @@ def test_a_link_is_approved_only_with_its_target(tmp_path: Path, name: str) -> N
     link.symlink_to(tmp_path / "thesis")
     with pytest.raises(UserError):
         read_options(run)
-
-
-def test_a_file_may_be_edited_only_by_the_run_that_it_was_named_for(tmp_path: Path) -> None:
-    sheet = write(tmp_path / "sheet.csv")
-    trust.trust_file(tmp_path / "mine", sheet)
-    theirs = tmp_path / "theirs"
-    theirs.mkdir()
-    (theirs / "up").symlink_to(tmp_path)
-
-    assert trust.may_edit(tmp_path / "mine", sheet)
-    assert trust.may_edit(theirs, theirs / "sheet.csv")
-    for path in (sheet, theirs / ".." / "sheet.csv", theirs / "up" / "sheet.csv"):
-        assert not trust.may_edit(theirs, path)
 
 
 @pytest.mark.parametrize("make_link", [Path.symlink_to, Path.hardlink_to])

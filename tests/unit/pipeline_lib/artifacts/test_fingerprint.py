@@ -208,8 +208,7 @@ def test_every_non_python_file_in_the_package_is_a_declared_data_file() -> None:
     }
     # py.typed is a marker for type checkers, and no code reads it.
     others = {path for path in folder.rglob("*.*") if path.is_file() and path.suffix not in (".py", ".typed", ".lock")}
-    # The review page computes no results.
-    actual = {path for path in others if path.parent.name not in ("__pycache__", "static")}
+    actual = {path for path in others if path.parent.name != "__pycache__"}
     assert actual == named and actual
 
 

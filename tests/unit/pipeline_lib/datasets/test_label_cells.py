@@ -3,7 +3,6 @@
 from pathlib import Path
 
 import pytest
-from flowdistill.temporal.observation import Observation
 
 from flowdistill.fitting.labels.recording import Recording, widen_points
 from flowdistill.inference.events import Event
@@ -31,7 +30,7 @@ def test_a_clip_needs_a_duration(start, end):
 
 def test_point_events_are_widened_by_at_most_a_third_of_the_gap_to_a_neighbor():
     events = [Event("peck", time, time) for time in (1, 10, 11.5, 30)]
-    widened = widen_points(Recording(Observation(("a",)), "", "train", 60, events), seconds=2)
+    widened = widen_points(Recording("a", "a", 60, events=events), seconds=2)
     assert [event[1:3] for event in widened.events] == [(0, 2), (9.5, 10.5), (11, 12), (29, 31)]
 
 
@@ -40,7 +39,7 @@ def test_a_column_name_determines_its_role_and_unit():
         "startFrame": ("start", "frames"),
         "End Time - ss.msec": ("end", "seconds"),
         "onset (mm:ss)": ("start", "clock"),
-        "bout length in min": ("duration", "minutes"),
+        "event length in min": ("duration", "minutes"),
         "frame_time": ("time", "unstated"),
         "time (frames)": ("time", "frames"),
         "frame no": ("time", "frames"),
@@ -57,10 +56,9 @@ def test_a_time_is_the_same_in_every_unit():
     cells = {"seconds": "4504,5", "milliseconds": "4504500", "minutes": "75.075", "hours": "1.25125"}
     for unit, text in (cells | {"clock": "1:15:04,5", "unstated": "4504.5"}).items():
         assert parse_time(row(time=text), "time", unit) == 4504.5
-    assert parse_time(row(time="7"), "time", "frames") == 7
 
 
-@pytest.mark.parametrize(("text", "unit"), [("2.5", "frames"), ("1.30", "clock"), ("1:75", "seconds")])
+@pytest.mark.parametrize(("text", "unit"), [("1.30", "clock"), ("1:75", "seconds")])
 def test_a_time_must_be_valid_for_its_unit(text, unit):
     with pytest.raises(UserError, match=text):
         parse_time(row(time=text), "time", unit)

@@ -15,12 +15,13 @@ import cv2
 import numpy as np
 import pyarrow.parquet as pq
 import pytest
-from flowdistill.runs.dataset import FitDataset
 from scipy.sparse import coo_array
 from scipy.sparse.csgraph import connected_components
 from scipy.spatial.distance import cdist
 
-from flowdistill.fitting.labels.manifest import build_inventory
+from flowdistill.fitting.labels import manifest as fit_manifest
+from flowdistill.fitting.labels.reading import read_labels
+from flowdistill.runs.options import FitOptions
 from pipeline_lib.artifacts.layout import SPLIT, Layout
 from pipeline_lib.artifacts.manifest_summary import read_summary
 from pipeline_lib.config.data import DatasetConfig, FrameFormat
@@ -85,8 +86,7 @@ def build(videos: Path, output: Path, **keys: Any) -> tuple[dict[str, dict[str, 
 
 
 def build_for_fit(videos: Path, output: Path) -> tuple[dict[str, dict[str, Any]], dict[str, Finding]]:
-    dataset = FitDataset(format="folder", videos=[str(videos)], cross_validation=2)
-    build_inventory(dataset, output, output / "probes.jsonl", num_workers=1)
+    fit_manifest.build_manifest(read_labels(FitOptions(labels=str(videos))), 2, output, output / "probes.jsonl", 1)
     return read_output(output)
 
 

@@ -8,7 +8,7 @@ import pytest
 from pipeline_lib.utils.paths import AmbiguousMoveError, base_folder, resolver
 
 LABELS, VIDEO, OUTSIDE = "../labels.csv", "../videos/a.mp4", "../../disk/b.mp4"
-STORED = [LABELS, VIDEO, OUTSIDE, "./sheet.csv"]
+STORED = [LABELS, VIDEO, OUTSIDE, "./notes.csv"]
 
 
 @pytest.fixture(autouse=True)
@@ -29,7 +29,7 @@ def located(folder: str, stored: list[str]) -> list[str]:
 @pytest.mark.parametrize("run", ["study/renamed", "study/old/run", "other/run", "run"])
 def test_a_run_that_moves_alone_keeps_its_files(run: str) -> None:
     shutil.move("study/run", run)
-    assert located(run, STORED) == ["study/labels.csv", "study/videos/a.mp4", "disk/b.mp4", f"{run}/sheet.csv"]
+    assert located(run, STORED) == ["study/labels.csv", "study/videos/a.mp4", "disk/b.mp4", f"{run}/notes.csv"]
     assert located(run, [".."]) == ["study"]
 
 

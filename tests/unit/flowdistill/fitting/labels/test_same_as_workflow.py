@@ -8,8 +8,9 @@ import pytest
 from hypothesis import Phase, given, settings
 from hypothesis import strategies as st
 
-from flowdistill.fitting.labels.manifest import build_inventory
-from flowdistill.fitting.labels.reading import scan_dataset
+from flowdistill.fitting.labels import manifest as fit_manifest
+from flowdistill.fitting.labels.reading import read_labels
+from flowdistill.runs.options import FitOptions
 from pipeline_lib.artifacts.layout import MANIFEST
 from pipeline_lib.artifacts.tables import read_table
 from pipeline_lib.config.data import DatasetConfig
@@ -55,8 +56,8 @@ def read_both(rows: list[dict[str, str]], delimiter: str = ",") -> tuple[Rows | 
             return "subset_1"
 
         def fit(output: Path) -> str:
-            options = {"probe": "none", "cross_validation": 2, "infer_groups": False}
-            build_inventory(scan_dataset(table, "clips").dataset.model_copy(update=options), output, root / "probes", 1)
+            options = FitOptions(labels=str(table), kind="clips", dataset={"probe": "none", "infer_groups": False})
+            fit_manifest.build_manifest(read_labels(options), 2, output, root / "probes", 1)
             return "subset_3"
 
         results = []
@@ -96,7 +97,7 @@ def test_generated_tables_mean_what_they_say(
 
 
 def test_negatives_and_a_partly_filled_subset_column_mean_the_same() -> None:
-    cells = [("walk", ""), ("walk", ""), ("walk", ""), ("-", ""), ("walk", ""), ("walk", "validation")]
+    cells = [("walk", ""), ("walk", ""), ("walk", ""), ("-", ""), ("talk", ""), ("walk", "validation")]
     rows = [
         {"path": file, "label": label, "subset": subset} for file, (label, subset) in zip(FILES, cells, strict=True)
     ]
@@ -114,6 +115,9 @@ def test_negatives_and_a_partly_filled_subset_column_mean_the_same() -> None:
         {"label": "annotated", "start": "0", "end": "5"},
         {"path": "clip2.mp4"},
         {"onset": "1", "offset": "2"},
+        {"region": "left"},
+        {"lead_time": "2.5"},
+        {"path": FILES[0], "label": "talk", "frame": "7"},
     ],
     ids=str,
 )
