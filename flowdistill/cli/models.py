@@ -39,13 +39,35 @@ def train(
     reads = [layout.summary(replicate.dataset), *replicate.training_shards, *replicate.source_weights]
     with registered_command(layout, reads, output / WEIGHTS):
         tracker = options.plan.configuration.tracker
-        return stage.run(replicate.training, layout.root, output, options.num_workers, overfit, tracker=tracker)
+        return stage.run(
+            replicate.training,
+            layout.root,
+            output,
+            options.num_workers,
+            overfit,
+            tracker=tracker,
+            checkpoint=replicate.resume_checkpoint,
+        )
 
 
-def evaluate(options: common.ReplicateOptions, protocol: common.Protocol = None) -> None:
-    """Evaluate a trained model, and write scores.h5 and metrics.json."""
+def evaluate(
+    options: common.ReplicateOptions,
+    protocol: common.Protocol = None,
+    weights: Annotated[
+        Path | None,
+        Option(metavar="FILE", help="A checkpoint of the experiment, to evaluate instead of its final weights."),
+    ] = None,
+) -> None:
+    """Evaluate a trained model, and write scores.h5 and metrics.json.
+
+    With --weights, the training may still be running. The results are then saved under previews/ in the output folder.
+    """
     from pipeline_lib.orchestration.runtime.invocations import registered_command
     from pipeline_lib.stages import evaluate as stage
+
+    if weights is not None:
+        _evaluate_checkpoint(options, protocol, weights)
+        return
 
     replicate = options.replicate
     spec = replicate.evaluation(options.protocol(protocol))
@@ -53,6 +75,37 @@ def evaluate(options: common.ReplicateOptions, protocol: common.Protocol = None)
     with registered_command(options.layout, [replicate.weights, *replicate.evaluation_shards], output / SCORES):
         metrics = stage.run(spec, options.layout.root, output, options.num_workers, options.plan.configuration.tracker)
     print(stage.describe(metrics))
+
+
+def _evaluate_checkpoint(options: common.ReplicateOptions, protocol: str | None, file: Path) -> None:
+    """Evaluate a checkpoint or a weights file, by default as the split and the seed that it was trained with."""
+    from pipeline_lib.artifacts.checkpoint_files import missing_checkpoint
+    from pipeline_lib.artifacts.provenance import read_metadata
+    from pipeline_lib.evaluation.evaluate import evaluate as evaluate_weights
+    from pipeline_lib.models.io import as_weights_file
+    from pipeline_lib.orchestration.runtime.invocations import registered_command
+    from pipeline_lib.stages.evaluate import describe
+
+    if not file.is_file():
+        raise UserError(f"--weights: {missing_checkpoint(file)}")
+    layout = options.layout
+    with as_weights_file(file) as path:
+        metadata = read_metadata(path) if path.suffix == ".safetensors" else {}
+        if "specification" not in metadata:
+            raise UserError(
+                f"--weights: {file} is not from a training of this project. Evaluate an experiment that has it as "
+                "`init_from`, with `overrides: {steps: 0}`."
+            )
+        options.split = options.split or metadata["specification"]["split"]
+        options.seed = metadata["specification"]["seed"] if options.seed is None else options.seed
+
+        replicate = options.replicate
+        spec = replicate.evaluation(options.protocol(protocol))
+        name = f"step_{metadata['step']:09d}" if "step" in metadata else file.stem
+        output = options.output or layout.preview(*replicate.path_parts, name) / spec.protocol_name
+        with registered_command(layout, replicate.evaluation_shards, output / SCORES):
+            metrics = evaluate_weights(spec, layout.root, output, options.num_workers, path)
+    print(f"{describe(metrics)}\n{output}")
 
 
 def export(
@@ -80,6 +133,8 @@ def export(
     from flowdistill.runs.spec import find_model
     from flowdistill.runs.trust import check_links
 
+    if output is None and Path(model).parent.name == "checkpoints":
+        raise UserError(f"A training deletes the folder of {model} when it ends. Choose another with --output.")
     predictor = common.ModelOptions(**vars(options), device="cpu", plugins=plugins, backbone=backbone).load(model)
     path = Path(model)
     folder = DistillFolder.find(model)

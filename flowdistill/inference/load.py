@@ -18,6 +18,7 @@ from flowdistill.runs.distill_folder import DistillFolder
 from flowdistill.runs.layout import FUSION
 from flowdistill.runs.options import locate_backbone, run_plugins
 from flowdistill.runs.spec import FusedConfig, find_model, run_layout
+from pipeline_lib.artifacts.checkpoint_files import is_training_checkpoint, missing_checkpoint
 from pipeline_lib.artifacts.evaluations import main_protocols, was_computed_from
 from pipeline_lib.artifacts.fingerprint import PLUGIN_PREFIX
 from pipeline_lib.artifacts.layout import METRICS, SCORES, Layout
@@ -33,7 +34,7 @@ from pipeline_lib.loading.training_clips import PROPERTIES, Range, TrainingClips
 from pipeline_lib.models.base import VideoNetwork
 from pipeline_lib.models.build import build_model
 from pipeline_lib.models.initialize import initialize
-from pipeline_lib.models.io import serialize_weights
+from pipeline_lib.models.io import as_weights_file, serialize_weights
 from pipeline_lib.models.pretrained.hub import fetched, unfetchable
 from pipeline_lib.models.pretrained.importer import import_checkpoint
 from pipeline_lib.models.pretrained.sources import find_source
@@ -63,9 +64,10 @@ def load_model(
 
     Args:
         name: The output folder of ``flowdistill distill``, ``fit`` or ``export``, the name of a trained experiment, the
-            path of a ``.safetensors`` file, or a pretrained source such as ``torchvision/r2plus1d_18``, which is
-            downloaded on first use. A folder of ``distill`` stands for its default student, and ``FOLDER/baseline``
-            for another of its models. A warning is logged if that model is stale.
+            path of a ``.safetensors`` file or of a training's checkpoint, or a pretrained source such as
+            ``torchvision/r2plus1d_18``, which is downloaded on first use. A folder of ``distill`` stands for its
+            default student, and ``FOLDER/baseline`` for another of its models. A warning is logged if that model is
+            stale.
         root: The output root that holds experiments and downloads.
         split: The dataset split of the experiment's run. The default is 1, or the first in a folder of ``distill``.
         seed: The seed of the experiment's run. The default is 0, or the first in a folder of ``distill``.
@@ -101,7 +103,8 @@ def load_model(
     if (path / FUSION).is_file() and not run_layout(path) and not is_experiment:
         path /= FUSION
     is_exported_ensemble = (path / ENSEMBLE_FILE).is_file() and not is_experiment
-    is_file = path.suffix == ".safetensors"
+    is_file = path.suffix == ".safetensors" or is_training_checkpoint(path)
+    is_pruned = path.suffix == ".pt" and not path.exists()
     is_pretrained = str(name).startswith((*PUBLISHERS, IMPORTED))
     fused = find_model(path)
     if (is_file or is_pretrained or fused or is_exported_ensemble) and (split, seed) != (1, 0):
@@ -119,9 +122,9 @@ def load_model(
 
     if is_exported_ensemble:
         return _load_exported_ensemble(path, device, num_threads)
-    if is_file:
+    if is_file or is_pruned:
         if not path.is_file():
-            raise UserError(f"{path} is missing.")
+            raise UserError(missing_checkpoint(path) if is_pruned else f"{path} is missing.")
     elif path.is_file():
         raise UserError(
             f"{path} is not a .safetensors file. Convert a third-party checkpoint with `flowdistill "
@@ -164,11 +167,12 @@ def _main_evaluation(evaluations: Sequence[Path], saved: EvalConfig | None = Non
 
 def _load_network(path: Path, device: str, num_threads: int, evaluation: Path | None = None) -> Predictor:
     """Load a weights file, with the protocol of the given evaluation or else of its main one."""
-    weights = LoadedWeights(path.absolute(), *read_weights_file(path))
-    trained = load_trained(path, device)
+    with as_weights_file(path) as file:
+        weights = LoadedWeights(path.absolute(), *read_weights_file(file))
+        trained = load_trained(file, device)
+        if read_metadata(file).get("provenance") != weights.metadata.get("provenance"):
+            raise UserError(f"{path} was replaced while it was being loaded. Try again.")
     config = trained.config
-    if read_metadata(path).get("provenance") != weights.metadata.get("provenance"):
-        raise UserError(f"{path} was replaced while it was being loaded. Try again.")
     if config.frame_format is None:
         raise UserError(f"{path} does not record its frame format. Train the model again.")
     _check_model_plugin(config.model.name)

@@ -224,6 +224,14 @@ class Layout:
         """Return the folder of downloaded checkpoints in their original formats."""
         return self.root / "imported" / "downloads"
 
+    def kept_checkpoints(self) -> Path:
+        """Return the folder with the links that keep the checkpoints which the configuration names."""
+        return self.root / "imported" / "checkpoints"
+
+    def preview(self, experiment: str, split: Number, seed: Number, name: str) -> Path:
+        """Return the folder for evaluating other weights of a replicate than its final ones. No rule reads it."""
+        return self.root / "previews" / experiment / f"{split}-{seed}" / name
+
     def export(self, experiment: str, split: Number, seed: Number) -> Path:
         """Return the folder of an exported model."""
         return self.root / "exports" / experiment / f"{split}-{seed}"

@@ -67,6 +67,13 @@ class ProposalsSpec(Section):
     device: str
 
 
+class ResumeSpec(Section):
+    """The checkpoint that a training continues from, and the factor that its recipe's learning rate includes."""
+
+    sha256: str
+    lr_scale: float
+
+
 class TrainingSpec(Section):
     """Spec of a training job.
 
@@ -93,6 +100,7 @@ class TrainingSpec(Section):
     teacher: "TrainingSpec | None"
     init_from: str
     flow_init_from: str | None = None
+    resume: ResumeSpec | None = Field(default=None, exclude_if=lambda resume: resume is None)
     hardware: Hardware
     protocol: EvalConfig | None = None
     """The experiment's first protocol. It is saved with the weights for inference, and does not affect them."""
@@ -110,6 +118,22 @@ class TrainingSpec(Section):
         if self.teacher is not None:
             values["teacher"] = self.teacher.identity
         return values
+
+    @property
+    def run(self) -> str:
+        """The name of the replicate, ``{experiment}/{split}-{seed}``."""
+        return f"{self.experiment}/{self.split}-{self.seed}"
+
+    @property
+    def structure(self) -> dict[str, Any]:
+        """The settings that determine what a checkpoint holds. It can be resumed only with the same ones."""
+        return {
+            "model": non_default(self.model),
+            "modality": self.modality,
+            "objective": self.objective.name,
+            "optimizer": self.recipe.optimizer.name,
+            "ema": self.recipe.ema_decay is not None,
+        }
 
     @property
     def subsets(self) -> tuple[str, ...]:

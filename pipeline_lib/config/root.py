@@ -27,7 +27,7 @@ from pipeline_lib.config.experiments import (
 )
 from pipeline_lib.config.paper_tables import PaperTable
 from pipeline_lib.config.proposals import Proposals
-from pipeline_lib.config.training import Recipe
+from pipeline_lib.config.training import Recipe, Resume
 
 SELECTED = "report"
 """The name of the target that covers whatever ``select`` names."""
@@ -120,6 +120,11 @@ class Config(Section):
     ``imagenet``: pretrained weights of the model's 2D counterpart. ``random``: train from scratch. You can also
     name published weights or a checkpoint file (docs/models.md).
     """
+    resume: dict[Annotated[str, Field(pattern=r"^\w+/\d+-\d+$")], Resume] = {}
+    """Runs that continue from a checkpoint although their settings have changed, by ``EXPERIMENT/SPLIT-SEED``.
+
+    An interrupted run needs no entry. See docs/models.md.
+    """
     debug_scale: PositiveFraction = 1.0
     """Multiplies every recipe's steps and batch size, for quick test runs."""
     trial: bool = False
@@ -152,7 +157,7 @@ class Config(Section):
         scale = _TRIAL_SCALE if self.debug_scale == 1.0 else self.debug_scale
         output = f"{normpath(self.output)}_trial"
         return self.model_copy(
-            update={"datasets": datasets, "debug_scale": scale, "output": output, "shared_store": None}
+            update={"datasets": datasets, "debug_scale": scale, "output": output, "shared_store": None, "resume": {}}
         )
 
     def recipe_of(self, experiment: Experiment) -> Recipe:

@@ -15,7 +15,7 @@ from pydantic import (
     model_validator,
 )
 
-from pipeline_lib.config.base import Fraction, PositiveFraction, ProperFraction, Section
+from pipeline_lib.config.base import Fraction, PathText, PositiveFraction, ProperFraction, Section
 
 
 class OptimizerConfig(Section):
@@ -234,6 +234,15 @@ class SamplingConfig(Section):
         return self
 
 
+class Resume(Section):
+    """A checkpoint from which a run continues, although its settings have changed since."""
+
+    path: PathText
+    """One of the run's own checkpoints. The training continues from its step, with its weights and optimizer state."""
+    lr_scale: PositiveFloat = 1.0
+    """Multiplies the recipe's learning rate for the remaining steps of this run."""
+
+
 class Recipe(Section):
     """A training recipe. Comments in the YAML files cite the source of each hyperparameter."""
 
@@ -317,7 +326,7 @@ class Recipe(Section):
             if self.min_steps:
                 raise ValueError("min_steps: this needs a recipe in epochs, and this one sets steps")
             for name in ("milestone_epochs", "warmup_epochs"):
-                if getattr(schedule, name):
+                if getattr(schedule, name) and self.steps != 0:
                     raise ValueError(f"schedule.{name}: this needs a recipe in epochs, and this one sets steps")
             return self
         for name in ("milestones", "restarts"):

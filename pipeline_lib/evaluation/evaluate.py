@@ -85,17 +85,18 @@ def load_trained(path: Path, device: str = "auto") -> TrainedNetwork:
     return TrainedNetwork(to_device(network, torch_device), config, name, torch_device)
 
 
-def load_replicate(layout: Layout, spec: TrainingSpec) -> TrainedNetwork:
-    """Load the model of a replicate, and make CPU inference bitwise reproducible for this process."""
-    path = layout.weights(spec.experiment, spec.split, spec.seed)
+def load_replicate(layout: Layout, spec: TrainingSpec, weights: Path | None = None) -> TrainedNetwork:
+    """Load a replicate's final or other ``weights``, and make CPU inference bitwise reproducible for this process."""
+    path = weights or layout.weights(spec.experiment, spec.split, spec.seed)
     trained = load_trained(path, spec.hardware.device)
     expected = {"experiment": spec.experiment, "split": spec.split, "seed": spec.seed}
     saved = expected | read_metadata(path).get("specification", {})
     is_same_model = non_default(trained.config.model) == non_default(spec.model)
     if not is_same_model or any(saved[key] != value for key, value in expected.items()):
+        remedy = "train it again" if weights is None else "select the run and the configuration that they are from"
         raise UserError(
             f"{path} holds {saved['experiment']} {saved['split']}-{saved['seed']} ({trained.config.model.name}), not "
-            f"{spec.experiment} {spec.split}-{spec.seed} ({spec.model.name}): train it again."
+            f"{spec.experiment} {spec.split}-{spec.seed} ({spec.model.name}): {remedy}."
         )
     if trained.device.type == "cpu":
         # The thread count determines the order of float sums, and so the last bits.
@@ -114,17 +115,18 @@ class Evaluator:
         spec: The replicate and the protocol.
         root: The output root, from which the model is loaded.
         num_workers: Data loader workers. None chooses them for the device.
+        weights: A weights file of this replicate, to use instead of its final weights.
     """
 
-    def __init__(self, spec: EvaluationSpec, root: Path, num_workers: int | None) -> None:
+    def __init__(self, spec: EvaluationSpec, root: Path, num_workers: int | None, weights: Path | None = None) -> None:
         training = spec.training
         self.spec = spec
         self.layout = Layout(root)
-        self.trained = load_replicate(self.layout, training)
+        self.trained = load_replicate(self.layout, training, weights)
         self.num_workers = loader_workers(num_workers, self.trained.device)
         self.task = load_task(spec.task)
         self.modalities = eval_modalities(self.task.name, training.modality)
-        self.weights = self.layout.weights(training.experiment, training.split, training.seed)
+        self.weights = weights or self.layout.weights(training.experiment, training.split, training.seed)
         self.summary = self.layout.summary(training.dataset)
 
     def index(self, subset: str) -> ClipIndex:
@@ -221,7 +223,9 @@ def subset_counts(layout: Layout, dataset: str, split: int, subset: str, num_eva
     }
 
 
-def evaluate(spec: EvaluationSpec, root: Path, output: Path, num_workers: int | None = None) -> dict[str, Any]:
+def evaluate(
+    spec: EvaluationSpec, root: Path, output: Path, num_workers: int | None = None, weights: Path | None = None
+) -> dict[str, Any]:
     """Evaluate a trained model and return its metrics. An interrupted call resumes.
 
     Args:
@@ -229,6 +233,7 @@ def evaluate(spec: EvaluationSpec, root: Path, output: Path, num_workers: int | 
         root: The output root, with the weights, the manifest and the shards.
         output: The folder that receives ``scores.h5`` and ``metrics.json``.
         num_workers: Data loader workers, chosen automatically if None. They do not affect the result.
+        weights: A weights file of this replicate, to evaluate instead of its final weights.
     """
     training = spec.training
     subset = spec.protocol.subset
@@ -238,7 +243,7 @@ def evaluate(spec: EvaluationSpec, root: Path, output: Path, num_workers: int | 
     export = spec.protocol.export
 
     with Stage("evaluate", modules, scores, [metrics, output / PREDICTIONS] if export else [metrics], root) as stage:
-        evaluator = Evaluator(spec, root, num_workers)
+        evaluator = Evaluator(spec, root, num_workers, weights)
         index = evaluator.index(subset)
         if stage.reuse(*evaluator.describe(clips=index)):
             return read_metrics(metrics)

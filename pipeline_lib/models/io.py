@@ -1,8 +1,11 @@
 """Weight files: safetensors whose bytes depend only on their content."""
 
 import hashlib
+import io
 import json
-from collections.abc import Mapping
+import tempfile
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -10,9 +13,11 @@ import safetensors.torch
 import torch
 
 from pipeline_lib.artifacts.atomic import write_bytes
+from pipeline_lib.artifacts.checkpoint_files import is_training_checkpoint, missing_checkpoint, read_verified
 from pipeline_lib.artifacts.checksums import canonical_json, corruption_named, with_checksum
 from pipeline_lib.artifacts.checksums import digest as value_digest
 from pipeline_lib.artifacts.provenance import CHECKSUMS, FORMAT_VERSION, WEIGHTS_HINT, ContentDigest, read_weights_file
+from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.safe_load import parse_json
 
 
@@ -61,3 +66,35 @@ def load_weights(path: Path) -> tuple[dict[str, torch.Tensor], dict[str, Any]]:
     content, metadata = read_weights_file(path)
     with corruption_named(path, WEIGHTS_HINT):
         return safetensors.torch.load(content), metadata
+
+
+def convert_checkpoint(checkpoint: Path, path: Path) -> None:
+    """Write the model in a training's checkpoint as a weights file. With EMA, these are the averaged weights.
+
+    The checkpoint is read once, so its training may delete or replace it at any time.
+
+    Raises:
+        UserError: If the checkpoint is missing or corrupt, or holds no usable model.
+    """
+    verified = read_verified(checkpoint)
+    if verified is None and not checkpoint.exists():
+        raise UserError(f"Cannot load the weights: {missing_checkpoint(checkpoint)}")
+    if verified is None:
+        raise UserError(f"{checkpoint} is truncated or corrupt. Copy it again, or choose another checkpoint.")
+
+    state = torch.load(io.BytesIO(verified[1]), map_location="cpu", weights_only=True)
+    if state.get("weights") is None:
+        raise UserError(f"{checkpoint} can only be resumed. Use the weights.safetensors of its finished training.")
+    save_weights(path, state["weights"], parse_json(state["metadata"]) | {"step": verified[0]["step"]})
+
+
+@contextmanager
+def as_weights_file(path: Path) -> Iterator[Path]:
+    """Yield a temporary weights file if ``path`` is a training's checkpoint, and otherwise ``path`` itself."""
+    if not is_training_checkpoint(path):
+        yield path
+        return
+    with tempfile.TemporaryDirectory() as folder:
+        weights = Path(folder, f"{path.stem}.safetensors")
+        convert_checkpoint(path, weights)
+        yield weights

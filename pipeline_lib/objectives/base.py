@@ -36,6 +36,13 @@ class TrainModule(nn.Module):
     def begin_step(self) -> None:
         """Run before the first forward pass of every optimizer step."""
 
+    def current_weights(self) -> dict[str, Tensor] | None:
+        """Return the state dict that ``finished`` would give now, without changing the model.
+
+        Checkpoints store it, so that they can be used as weights. It is None if the model is unusable until it ends.
+        """
+        return self.network.state_dict()
+
     def finished(self) -> nn.Module:
         """Return the model to export."""
         return self.network

@@ -1,5 +1,6 @@
 """Supervised classification with cross-entropy."""
 
+import copy
 from typing import Self
 
 import torch
@@ -42,18 +43,31 @@ class LinearProbe(TrainModule):
         self.network.head.train(mode)
         return self
 
+    def current_weights(self) -> dict[str, torch.Tensor]:
+        """Return the state dict with feature normalization folded into a copy of the classifier."""
+        weights = {name: tensor for name, tensor in self.network.state_dict().items() if not name.startswith("head.")}
+        head = copy.deepcopy(self.network.head)
+        _fold_normalization(head)
+        return weights | head.state_dict(prefix="head.")
+
     def finished(self) -> nn.Module:
-        """Return the model with feature normalization folded into the classifier: W′ = W / σ, b′ = b − W′μ."""
-        fc = getattr(self.network.head, "fc", None)
-        if isinstance(fc, nn.Sequential):
-            _, norm, _, linear = fc
-            assert isinstance(norm, _BatchNorm) and isinstance(linear, nn.Linear)
-            assert norm.running_mean is not None and norm.running_var is not None
-            with torch.no_grad():
-                linear.weight.mul_(torch.rsqrt(norm.running_var + norm.eps))
-                linear.bias.sub_(linear.weight @ norm.running_mean)
-            self.network.head.fc = linear
+        """Return the model with feature normalization folded into the classifier."""
+        _fold_normalization(self.network.head)
         return self.network
+
+
+def _fold_normalization(head: nn.Module) -> None:
+    """Fold a head's feature normalization, if it has one, into its linear layer: W′ = W / σ, b′ = b − W′μ."""
+    fc = getattr(head, "fc", None)
+    if not isinstance(fc, nn.Sequential):
+        return
+    _, norm, _, linear = fc
+    assert isinstance(norm, _BatchNorm) and isinstance(linear, nn.Linear)
+    assert norm.running_mean is not None and norm.running_var is not None
+    with torch.no_grad():
+        linear.weight.mul_(torch.rsqrt(norm.running_var + norm.eps))
+        linear.bias.sub_(linear.weight @ norm.running_mean)
+    head.fc = linear
 
 
 class ClassificationObjective(TrainingObjective):

@@ -60,6 +60,13 @@ class FlowModule(TrainModule):
         outputs = super().forward(clip, (*names, self.readout.endpoint))
         return {**outputs, PREDICTION: self.readout(outputs[self.readout.endpoint])}
 
+    def current_weights(self) -> dict[str, torch.Tensor]:
+        """Return the state dict, with the flow head only if it will be evaluated."""
+        weights = self.network.state_dict()
+        if self.settings.aux_head is not None:
+            return weights
+        return {name: tensor for name, tensor in weights.items() if not name.startswith("aux_head.")}
+
     def finished(self) -> nn.Module:
         """Return the model, keeping the flow head only if it will be evaluated."""
         if self.settings.aux_head is None:

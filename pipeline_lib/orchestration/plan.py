@@ -7,6 +7,7 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any, Literal
 
+from pipeline_lib.artifacts.checkpoint_files import keep_checkpoint
 from pipeline_lib.artifacts.checksums import digest
 from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.config.data import DatasetConfig
@@ -221,6 +222,16 @@ class Plan:
             f"There is no such run: experiments.{experiment} has the splits "
             f"{self._numbers(experiment, 'splits')} and the seeds {self._numbers(experiment, 'seeds')}."
         )
+
+    def keep_checkpoints(self) -> None:
+        """Keep the checkpoints that the configuration names, before their trainings delete or replace them."""
+        config = self.configuration
+        paths = [config.init_from, *(resume.path for resume in config.resume.values())]
+        for entry in config.experiments.values():
+            if isinstance(entry, Experiment):
+                paths += filter(None, [entry.init_from, entry.flow_init_from])
+        for path in set(paths):
+            keep_checkpoint(self.layout, Path(path).expanduser())
 
     def checkpoint_file(self, name: str) -> tuple[Path, ModelConfig] | None:
         """Return the user's file that the weights ``imported/NAME`` are converted from, and the model they are for.

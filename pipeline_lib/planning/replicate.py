@@ -1,13 +1,16 @@
 """Describe one replicate of an experiment: its result paths, its job specs and the replicates that it depends on."""
 
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from pipeline_lib.artifacts.checkpoint_files import locate_checkpoint, read_header
 from pipeline_lib.artifacts.checksums import cached_file_digest, digest
 from pipeline_lib.artifacts.layout import Layout, shard_names
+from pipeline_lib.artifacts.provenance import read_metadata
 from pipeline_lib.config.base import non_default
 from pipeline_lib.config.experiments import (
     CHECKPOINT_FILES,
@@ -21,7 +24,7 @@ from pipeline_lib.config.experiments import (
     is_checkpoint_file,
     member_name,
 )
-from pipeline_lib.config.job_specs import EnsembleSpec, EvaluationSpec, FeaturesSpec, TrainingSpec
+from pipeline_lib.config.job_specs import EnsembleSpec, EvaluationSpec, FeaturesSpec, ResumeSpec, TrainingSpec
 from pipeline_lib.config.model_options import ImageNet
 from pipeline_lib.config.model_registry import resolve
 from pipeline_lib.config.models import ModelConfig, builtin_weights
@@ -35,6 +38,16 @@ from pipeline_lib.utils.errors import UserError
 def with_catalog_options(model: ModelConfig) -> ModelConfig:
     """Fill in a model's registered options, so that editing the registry changes the spec."""
     return ModelConfig(name=model.name, options=resolve(model.name)[1] | model.options)
+
+
+def _saved_model_options(path: Path) -> dict[str, Any]:
+    """Read the model options from one of our checkpoints or weights files. Any other file has none."""
+    description = read_header(path).get("structure", {})
+    if path.suffix == ".safetensors":
+        # The import reports a corrupt file.
+        with suppress(UserError):
+            description = read_metadata(path).get("specification", {})
+    return dict(description.get("model", {}).get("options", {}))
 
 
 class ImportedStart(NamedTuple):
@@ -172,6 +185,23 @@ class Replicate:
             return self.trained.init_from
         return self.configuration.init_from if self.imagenet is None else IMPORTED + self.imagenet.source
 
+    def _file(self, path: str) -> Path:
+        """Return the file to read for a checkpoint that the configuration names."""
+        return locate_checkpoint(self.layout, checkpoint_file(Path(path).expanduser()))
+
+    @property
+    def resume_checkpoint(self) -> Path | None:
+        """The checkpoint that ``resume`` names for this replicate, if any."""
+        resume = self.configuration.resume.get(str(self))
+        return None if resume is None else self._file(resume.path)
+
+    @property
+    def _resume(self) -> ResumeSpec | None:
+        if self.resume_checkpoint is None:
+            return None
+        lr_scale = self.configuration.resume[str(self)].lr_scale
+        return ResumeSpec(sha256=read_header(self.resume_checkpoint)["sha256"], lr_scale=lr_scale)
+
     def _weights_name(self, init_from: str) -> str:
         """Resolve a value of ``init_from`` to the name of a replicate, of imported weights, or ``random``."""
         if init_from in self.configuration.experiments:
@@ -180,7 +210,7 @@ class Replicate:
             return init_from
         # The name depends on the content, so moving the file retrains nothing, and replacing it does. A TensorFlow
         # index stands for its data, because it holds the checksum of every variable.
-        content = cached_file_digest(checkpoint_file(Path(init_from).expanduser()))
+        content = cached_file_digest(self._file(init_from))
         return IMPORTED + CHECKPOINT_FILES + digest([content, non_default(self.named_model)])[:16]
 
     @cached_property
@@ -203,7 +233,7 @@ class Replicate:
         for key, value, modality in configured:
             name = self._weights_name(value)
             if name.startswith(IMPORTED):
-                file = checkpoint_file(Path(value).expanduser()) if is_checkpoint_file(value) else None
+                file = self._file(value) if is_checkpoint_file(value) else None
                 starts.append(ImportedStart(key, name, modality, file))
         return starts
 
@@ -221,9 +251,23 @@ class Replicate:
     def named_model(self) -> ModelConfig:
         """The model's name and its non-default options, including those required by the initial weights."""
         configured = self.trained.model
-        if self.imagenet is None:
+        if not self._required_options:
             return configured
-        return ModelConfig(name=configured.name, options=self.imagenet.options | configured.options)
+        return ModelConfig(name=configured.name, options=self._required_options | configured.options)
+
+    @cached_property
+    def _required_options(self) -> dict[str, Any]:
+        """The model options that ImageNet weights require, if the initial weights are or descend from those."""
+        if self.init_from is not None:
+            return self.init_from._required_options
+        if self.imagenet is not None:
+            return self.imagenet.options
+        if not is_checkpoint_file(self._configured_start):
+            return {}
+
+        imagenet = self.trained.model.parsed_options.imagenet
+        saved = _saved_model_options(self._file(self._configured_start))
+        return {key: value for key, value in imagenet.options.items() if saved.get(key) == value} if imagenet else {}
 
     @property
     def model(self) -> ModelConfig:
@@ -336,11 +380,15 @@ class Replicate:
 
     @property
     def recipe(self) -> Recipe:
-        """The recipe with the experiment's overrides and ``debug_scale`` applied.
+        """The recipe with the experiment's overrides, ``debug_scale`` and the ``lr_scale`` of ``resume`` applied.
 
         ``source`` is dropped, so that rewording a citation does not trigger retraining.
         """
         recipe = self.configuration.recipe_of(self.trained)
+        resume = self.configuration.resume.get(str(self))
+        if resume is not None:
+            rates = {key: resume.lr_scale * getattr(recipe.schedule, key) for key in ("lr", "warmup_start_lr")}
+            recipe = recipe.model_copy(update={"schedule": recipe.schedule.model_copy(update=rates)})
         return recipe.downscaled(self.configuration.debug_scale).model_copy(update={"source": ""})
 
     @cached_property
@@ -368,6 +416,7 @@ class Replicate:
             teacher=None if self.teacher is None else self.teacher.training,
             init_from=self.first_weights,
             flow_init_from=experiment.flow_init_from and self._weights_name(experiment.flow_init_from),
+            resume=self._resume,
             hardware=self.configuration.hardware,
             protocol=self.protocol(experiment.protocols[0]) if experiment.protocols else None,
         )

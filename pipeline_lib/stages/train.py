@@ -37,6 +37,7 @@ def plan_job(jobs: JobContext, wildcards: Mapping[str, str]) -> JobPlan:
         "activation_checkpointing": spec.hardware.activation_checkpointing,
         "runtime_options": spec.recipe.runtime_options,
         "tracker": jobs.config.tracker,
+        "checkpoint": replicate.resume_checkpoint,
     }
     parts = {name: [LINEAGE] for name in ("frames", "motion", "strength", "proposals")}
     parts["manifest"] = [f"{subset} videos of split {spec.split}" for subset in subsets]
@@ -64,6 +65,7 @@ def run(
     activation_checkpointing: Literal["auto", "always", "never"] | None = None,
     runtime_options: Json[dict[str, Any]] | None = None,
     tracker: Tracker | None = None,
+    checkpoint: Path | None = None,
 ) -> int:
     """Train a model, or resume from its latest checkpoint."""
     from pipeline_lib.training.train import train
@@ -77,4 +79,4 @@ def run(
         # cuBLAS reads this at start-up. Without it the order of summation can vary.
         os.environ.setdefault("CUBLAS_WORKSPACE_CONFIG", ":4096:8")
     spec = spec.model_copy(update={"hardware": hardware, "recipe": recipe})
-    return train(spec, root, output, num_workers, overfit, tracker)
+    return train(spec, root, output, num_workers, overfit, tracker, checkpoint)

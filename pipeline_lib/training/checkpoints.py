@@ -1,49 +1,44 @@
 """Save and load checkpoints atomically: periodically, at the best score, and when a signal asks to stop."""
 
-import hashlib
 import io
 import json
 import logging
 import math
-import os
-import shutil
 import time
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
 import torch
 
 from pipeline_lib.artifacts.atomic import atomic_path
+from pipeline_lib.artifacts.checkpoint_files import checksum, link_or_copy, read_verified
 from pipeline_lib.config.training import Recipe
 from pipeline_lib.training.metrics_log import AverageMeter
-from pipeline_lib.training.optimizers import divergence_advice
+from pipeline_lib.training.optimizers import DivergedError, divergence_advice
 from pipeline_lib.training.validation import Score
-from pipeline_lib.utils.errors import NO_ROOM, UserError
-from pipeline_lib.utils.safe_load import parse_json
+from pipeline_lib.utils.errors import NO_ROOM
 
 logger = logging.getLogger(__name__)
-
-
-def _sha256(header: Mapping[str, Any], content: bytes | memoryview) -> str:
-    """Hash the header fields and the serialized state."""
-    hasher = hashlib.sha256(json.dumps([header["step"], header["digest"], header["size"], header["seconds"]]).encode())
-    hasher.update(content)
-    return hasher.hexdigest()
 
 
 @dataclass(frozen=True)
 class Checkpoints:
     """The last ``keep`` checkpoints and the best one of the training with provenance ``digest``.
 
-    Each file is a JSON header line (step, digest, payload size, training time, and a SHA-256 of these and the payload)
-    followed by the state. A truncated or corrupt file is detected before it is loaded.
+    ``artifacts/checkpoint_files.py`` describes the format. A truncated or corrupt file is detected before it is loaded.
+
+    Attributes:
+        origin: The header's ``run`` and ``structure``, with which the workflow checks a checkpoint that it is given.
+        metadata: The metadata of a weights file that is made from one of these checkpoints.
     """
 
     folder: Path
     digest: str
     keep: int
+    origin: Mapping[str, Any] = field(default_factory=dict)
+    metadata: Mapping[str, Any] = field(default_factory=dict)
 
     def path(self, step: int) -> Path:
         """Return the path of the checkpoint after ``step`` steps."""
@@ -75,12 +70,12 @@ class Checkpoints:
             OSError: If the disk is full. Earlier checkpoints are then untouched.
         """
         buffer = io.BytesIO()
-        torch.save(state, buffer)
+        torch.save(state | {"metadata": json.dumps(self.metadata)}, buffer)
         content = buffer.getbuffer()
-        header: dict[str, Any] = {"step": step, "digest": self.digest, "size": len(content)}
+        header: dict[str, Any] = {"step": step, "digest": self.digest, "size": len(content), **self.origin}
         # The workflow reads this without torch, to tell the user how much work a code edit would discard.
         header["seconds"] = round(state.get("elapsed", 0.0))
-        header["sha256"] = _sha256(header, content)
+        header["sha256"] = checksum(header, content)
 
         with atomic_path(self.path(step)) as temporary, open(temporary, "wb") as file:
             file.write(json.dumps(header).encode() + b"\n")
@@ -89,20 +84,11 @@ class Checkpoints:
             if best:
                 # The best goes first: if the process is killed between the two, the step is done again with the same
                 # result.
-                self._keep_best(temporary)
+                link_or_copy(temporary, self.best_path)
 
         for old in self.paths()[: -self.keep]:
             old.unlink()
         return self.path(step)
-
-    def _keep_best(self, checkpoint: Path) -> None:
-        with atomic_path(self.best_path) as temporary:
-            temporary.unlink()
-            try:
-                os.link(checkpoint, temporary)
-            except OSError:
-                # A file system without hard links.
-                shutil.copyfile(checkpoint, temporary)
 
     def latest(self) -> tuple[int, dict[str, Any]] | None:
         """Load the step and state of the latest valid checkpoint, or None. Corrupt ones are logged and deleted."""
@@ -121,15 +107,11 @@ class Checkpoints:
 
     def read(self, path: Path) -> tuple[int, dict[str, Any]] | None:
         """Load the step and state of a checkpoint; None if it is corrupt."""
-        try:
-            with open(path, "rb") as file:
-                header = parse_json(file.readline(4096))
-                content = file.read()
-            is_intact = _sha256(header, content) == header["sha256"]
-        # Any other error of reading says nothing about the file, which is kept.
-        except (FileNotFoundError, ValueError, KeyError, TypeError):
+        checkpoint = read_verified(path)
+        if checkpoint is None:
             return None
-        if not is_intact or self.digest not in ("", header["digest"]):
+        header, content = checkpoint
+        if self.digest not in ("", header["digest"]):
             return None
         state: dict[str, Any] = torch.load(io.BytesIO(content), map_location="cpu", weights_only=True)
         return header["step"], state
@@ -172,7 +154,7 @@ class CheckpointPolicy:
             score: The latest validation score, if any.
 
         Raises:
-            UserError: If a weight is not finite.
+            DivergedError: If a weight is not finite.
         """
         self._check_finite(step, weights)
         previous_best = self._best
@@ -197,10 +179,7 @@ class CheckpointPolicy:
     def _check_finite(self, step: int, weights: Sequence[torch.Tensor]) -> None:
         """Reject non-finite weights, which can occur despite a finite loss and cannot be resumed from."""
         if not torch.nn.utils.get_total_norm(weights, math.inf).isfinite():
-            raise UserError(
-                f"the weights are not finite after step {step}. Last good checkpoint: "
-                f"{self.checkpoints.last_path or 'none'}. {divergence_advice(self.recipe)}."
-            )
+            raise DivergedError(f"the weights are not finite after step {step}. {divergence_advice(self.recipe)}.")
 
     def _is_best(self, step: int, score: Score | None) -> bool:
         """Update the best score from the validation loss or, without validation, the training loss.

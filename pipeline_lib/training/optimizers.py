@@ -65,6 +65,10 @@ def _base_lr_at(schedule: Schedule, step: int, num_steps: int) -> float:
     return schedule.lr * schedule.gamma**num_decays
 
 
+class DivergedError(UserError):
+    """Raised when the loss, the gradient or the weights of a training are not finite."""
+
+
 def divergence_advice(recipe: Recipe) -> str:
     """Name the settings that may keep a training from diverging, except those that are in use."""
     if recipe.optimizer.max_grad_norm is None:

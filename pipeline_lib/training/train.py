@@ -4,7 +4,9 @@
 """
 
 import importlib
+import json
 import logging
+import shlex
 import shutil
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
@@ -58,7 +60,7 @@ from pipeline_lib.training.inputs import (
 )
 from pipeline_lib.training.memory import apply_activation_checkpointing, memory_message, needs_checkpointing
 from pipeline_lib.training.metrics_log import MetricsLog, peak_gigabytes
-from pipeline_lib.training.optimizers import describe_lr
+from pipeline_lib.training.optimizers import DivergedError, describe_lr
 from pipeline_lib.training.trainer import Runtime, Trainer
 from pipeline_lib.training.validation import Validation
 from pipeline_lib.utils.device import choose_device, loader_workers
@@ -66,6 +68,7 @@ from pipeline_lib.utils.distributed import DistContext, init_distributed
 from pipeline_lib.utils.errors import UserError, gpu_may_be_full
 from pipeline_lib.utils.platforms import STOP_SIGNALS
 from pipeline_lib.utils.signals import catch_signals
+from pipeline_lib.utils.suggestions import suggest
 
 logger = logging.getLogger(__name__)
 
@@ -77,6 +80,7 @@ def train(
     num_workers: int | None = None,
     overfit: int | None = None,
     tracker: str | None = None,
+    checkpoint: Path | None = None,
 ) -> int:
     """Train a model, resuming from the latest checkpoint with the same provenance.
 
@@ -88,6 +92,7 @@ def train(
         num_workers: Data loader workers, chosen automatically if None. They do not affect the result.
         overfit: Train on only this many videos, to check that the model can memorize them. The workflow never sets it.
         tracker: Also log to ``wandb`` or ``mlflow``. It does not affect the result.
+        checkpoint: The file that ``spec.resume`` describes, if that is set.
 
     Returns:
         0, or ``EXIT_INTERRUPTED`` after a signal. In that case a checkpoint is saved and the same command resumes.
@@ -126,7 +131,7 @@ def train(
         module = to_device(_build_module(objective, layout, index.classes, ranks), device)
         teacher = _prepare_teacher(objective, layout, index.classes, batches, device)
         trainer = _build_trainer(objective, module, teacher, batches, index, validation, runtime, stage, tracker)
-        return _run_trainer(trainer, objective, stage)
+        return _run_trainer(trainer, objective, stage, layout, checkpoint)
 
 
 # Data
@@ -352,7 +357,8 @@ def _build_trainer(
 
     # Only rank 0 has looked up the job in the ledger.
     version = str(ranks.broadcast_object(stage.record["digest"]))
-    checkpoints = Checkpoints(output / "checkpoints", version, recipe.keep_checkpoints)
+    origin = {"run": spec.run, "structure": spec.structure}
+    checkpoints = Checkpoints(output / "checkpoints", version, recipe.keep_checkpoints, origin, _metadata(spec, index))
     if ranks.is_main:
         claim(checkpoints.folder, checkpoints.digest)
     ranks.barrier()
@@ -365,7 +371,9 @@ def _build_trainer(
     return Trainer(module, losses, batches, index, recipe, spec.seed, runtime, metrics, policy, validation, collapse)
 
 
-def _run_trainer(trainer: Trainer, objective: TrainingObjective, stage: Stage) -> int:
+def _run_trainer(
+    trainer: Trainer, objective: TrainingObjective, stage: Stage, layout: Layout, checkpoint: Path | None
+) -> int:
     """Resume, train and write the weights. Return 0, or ``EXIT_INTERRUPTED`` after a signal."""
     spec = objective.spec
     device = trainer.runtime.device
@@ -376,11 +384,14 @@ def _run_trainer(trainer: Trainer, objective: TrainingObjective, stage: Stage) -
     # From here on, a stop signal lets the current step finish and saves a checkpoint.
     with catch_signals(STOP_SIGNALS) as signals:
         trainer.runtime = replace(trainer.runtime, signals=signals)
-        trainer.resume()
+        trainer.resume(checkpoint)
         if trainer.step:
             ranks.log(f"resuming after step {trainer.step}")
         try:
             has_ended = trainer.run()
+        except DivergedError as error:
+            advice = _resume_advice(spec, layout, stage.output, checkpoints.last_path or checkpoint)
+            raise UserError(f"experiment {spec.experiment}: {error}\n{advice}") from error
         except UserError as error:
             raise UserError(f"experiment {spec.experiment}: {error}") from error
         except RuntimeError as error:
@@ -399,6 +410,25 @@ def _run_trainer(trainer: Trainer, objective: TrainingObjective, stage: Stage) -
         cpu_seconds = float(ranks.sum(torch.tensor(trainer.cpu_seconds, device=device)))
         ranks.on_main(partial(_save_trained, trainer, spec, stage, clip_stats, cpu_seconds), device)
     return 0
+
+
+def _resume_advice(spec: TrainingSpec, layout: Layout, weights: Path, checkpoint: Path | None) -> str:
+    """Name the last good checkpoint of a diverged training, with the command that continues it at a lower rate."""
+    if checkpoint is None:
+        return "There is no checkpoint to continue from."
+    if weights != layout.weights(spec.experiment, spec.split, spec.seed):
+        # The workflow does not know a one-off training of `flowdistill train`.
+        return f"The last good checkpoint is {checkpoint}. To start from its weights, set `init_from` to that path."
+
+    lr_scale = (spec.resume.lr_scale if spec.resume else 1.0) / 10
+    entry = json.dumps({"path": str(checkpoint), "lr_scale": lr_scale}, separators=(",", ":"))
+    # The setting comes last, so that it replaces the one from an earlier divergence.
+    setting = shlex.quote(f"resume.{spec.run}={entry}")
+    return (
+        "To continue from the last good checkpoint at a tenth of the learning rate, run this command, with your "
+        f"--profile on a cluster:\n  {suggest('run', spec.experiment)} --set {setting}\n"
+        "Later runs need the same setting, so add it to `resume` in your configuration (docs/models.md)."
+    )
 
 
 # Weights
@@ -466,6 +496,16 @@ def _pretrained_classes(spec: TrainingSpec, layout: Layout, classes: Sequence[st
     return list(classes)
 
 
+def _metadata(spec: TrainingSpec, index: ClipIndex) -> dict[str, Any]:
+    """Describe a model and its training, for its weights file and its checkpoints."""
+    config = InferenceConfig.from_training(spec, index.classes, index.frame_format)
+    return {
+        "specification": spec.model_dump(mode="json"),
+        "config": config.model_dump(mode="json"),
+        "training_clips": summarize_index(index),
+    }
+
+
 def _finish(
     stage: Stage,
     network: nn.Module,
@@ -480,13 +520,7 @@ def _finish(
     spec_path = stage.output.with_name(SPECIFICATION)
     write_json(spec_path, spec.model_dump(mode="json"))
     write_bytes(log_path, log)
-    config = InferenceConfig.from_training(spec, index.classes, index.frame_format)
-    metadata = {
-        "specification": spec.model_dump(mode="json"),
-        "provenance": stage.record | companion_digests([log_path, spec_path]),
-        "config": config.model_dump(mode="json"),
-        "training_clips": summarize_index(index),
-    }
+    metadata = _metadata(spec, index) | {"provenance": stage.record | companion_digests([log_path, spec_path])}
     save_weights(stage.output, network.state_dict(), metadata | clip_stats)
     stage.finish(measurements | clip_stats, [log_path, spec_path])
 

@@ -1,11 +1,13 @@
 """The training loop, shared by all objectives."""
 
+import json
 import logging
 import math
 import time
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, nullcontext
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from pathlib import Path
 from typing import Any, NamedTuple, TypeAlias, cast
 
 import torch
@@ -25,6 +27,7 @@ from pipeline_lib.training.collapse import CollapseMonitor
 from pipeline_lib.training.inputs import MicroBatches, Part
 from pipeline_lib.training.metrics_log import MetricsLog, PhaseTimes, cpu_seconds
 from pipeline_lib.training.optimizers import (
+    DivergedError,
     SkippedSteps,
     averaged,
     build_optimizer,
@@ -268,13 +271,12 @@ class Trainer:
         self.collapse.meter.add(means)
         self.policy.losses.add({"total": means["total"]})
 
-    def _not_finite_error(self, quantity: str, videos: list[torch.Tensor]) -> UserError:
+    def _not_finite_error(self, quantity: str, videos: list[torch.Tensor]) -> DivergedError:
         ids = ", ".join(self.index.ids[row] for row in torch.cat(videos).tolist())
-        return UserError(
+        return DivergedError(
             f"the {quantity} is not finite at step {self.step} (recipe.max_skipped_steps: {self.skipped.allowed}). "
-            f"Clips of the step are from {ids}. Last good checkpoint: {self.policy.checkpoints.last_path or 'none'}. "
-            f"{divergence_advice(self.recipe)}, or inspect those videos. With a higher max_skipped_steps, training "
-            f"resumes from that checkpoint.{self._float16_advice}"
+            f"Clips of the step are from {ids}. {divergence_advice(self.recipe)}, or inspect those videos. With a "
+            f"higher max_skipped_steps, training resumes from its last checkpoint.{self._float16_advice}"
         )
 
     @property
@@ -307,6 +309,8 @@ class Trainer:
         """Return the state needed to resume, except for the scores tracked by ``policy``."""
         return {
             "module": self.module.state_dict(),
+            # These are the same tensors as in the module or the average, so torch.save stores them only once.
+            "weights": self.eval_module.current_weights(),
             "optimizer": self.optimizer.state_dict(),
             "scaler": self.scaler.state_dict(),
             "average": None if self.average is None else self.average.state_dict(),
@@ -317,9 +321,11 @@ class Trainer:
             "cpu_seconds": self.cpu_seconds,
         }
 
-    def resume(self) -> None:
-        """Resume from the latest valid checkpoint, if there is one."""
+    def resume(self, start: Path | None = None) -> None:
+        """Resume from the latest valid checkpoint or else from ``start``, a checkpoint made with other settings."""
         checkpoint = self.policy.checkpoints.latest()
+        if checkpoint is None and start is not None:
+            checkpoint = self._adopt(start)
         step = 0 if checkpoint is None else checkpoint[0]
         main_step = self.runtime.ranks.broadcast_object(step)
         if step != main_step:
@@ -344,6 +350,35 @@ class Trainer:
         self.skipped.count = state["skipped"]
         self._start_time -= state["elapsed"]
         self._cpu_origin -= state["cpu_seconds"]
+
+    def _adopt(self, path: Path) -> tuple[int, dict[str, Any]]:
+        """Read the step and state of a checkpoint that was made with other settings, and adapt it to this recipe."""
+        checkpoints = self.policy.checkpoints
+        checkpoint = replace(checkpoints, digest="").read(path)
+        if checkpoint is None:
+            raise UserError(f"cannot resume from {path}, because it is missing or corrupt. Choose another checkpoint.")
+
+        step, state = checkpoint
+        if json.loads(state["metadata"])["config"]["classes"] != checkpoints.metadata["config"]["classes"]:
+            raise UserError(f"cannot resume from {path}, because it has other classes. Use it as `init_from` instead.")
+        if step > self.recipe.num_steps:
+            raise UserError(f"cannot resume from step {step} of {path}: the recipe has {self.recipe.num_steps} steps.")
+        shapes = {name: tensor.shape for name, tensor in self.module.state_dict().items()}
+        groups = self.optimizer.state_dict()["param_groups"]
+        has_same_groups = [group["params"] for group in groups] == [
+            group["params"] for group in state["optimizer"]["param_groups"]
+        ]
+        if not has_same_groups or shapes != {name: tensor.shape for name, tensor in state["module"].items()}:
+            raise UserError(
+                f"cannot resume from {path}, because the objective or the optimizer now trains other parameters. Undo "
+                "that change, or use the checkpoint as `init_from` instead."
+            )
+
+        # The recipe's hyperparameters apply, and the best checkpoint so far belongs to the other training.
+        state["optimizer"]["param_groups"] = groups
+        state["saving"]["best"] = None
+        state["collapse"]["symptom"] = None
+        return step, state
 
     def _load_weights(self, state: dict[str, Any]) -> None:
         self.module.load_state_dict(state["module"])

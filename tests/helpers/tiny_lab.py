@@ -58,6 +58,9 @@ class Lab:
         (self.folder / "list.csv").write_text("".join(["path,label,subset\n", *lines]))
 
     def plan(self, *edits: dict[str, Any]) -> Plan:
+        return load_plan(self.repository, changes=self.changes(*edits), requested=["teacher_demo"])
+
+    def changes(self, *edits: dict[str, Any]) -> dict[str, Any]:
         dataset = {
             "format": "table",
             "annotations": {"train": str(self.folder / "list.csv")},
@@ -68,4 +71,4 @@ class Lab:
         changes = copy.deepcopy(SETTINGS) | {"output": str(self.folder / "output"), "datasets": {"mine": dataset}}
         for edit in edits:
             merge(changes, copy.deepcopy(edit))
-        return load_plan(self.repository, changes=changes, requested=["teacher_demo"])
+        return changes

@@ -28,7 +28,7 @@ from pipeline_lib.config.models import ModelConfig, inflation_incompatibilities
 from pipeline_lib.models.base import VideoNetwork
 from pipeline_lib.models.build import build_model
 from pipeline_lib.models.initialize import describe_mismatch, transferable_tensors
-from pipeline_lib.models.io import load_weights, save_weights
+from pipeline_lib.models.io import as_weights_file, load_weights, save_weights
 from pipeline_lib.models.pretrained.key_maps import NameMap
 from pipeline_lib.models.pretrained.sources import SOURCES, Source, find_source
 from pipeline_lib.models.pretrained.tensorflow_checkpoint import read_variables
@@ -375,9 +375,9 @@ def _save(out: Path, state: Mapping[str, Tensor], config: InferenceConfig, file:
 def convert_file(file: Path, model: ModelConfig) -> tuple[dict[str, Tensor], InferenceConfig]:
     """Convert a checkpoint of unknown origin to initial weights for a model.
 
-    The file can be one that this library has written, a state dict of the model itself, or a checkpoint with the keys
-    of any published weights of the model's family. In the last case, it is assumed to expect that publisher's input
-    normalization.
+    The file can be our own weights or a training's checkpoint, a state dict of the model itself, or a checkpoint with
+    the keys of any published weights of the model's family. In the last case, it is assumed to expect that publisher's
+    input normalization.
 
     Returns:
         The state dict and its inference config, in the checkpoint's own modality.
@@ -386,10 +386,12 @@ def convert_file(file: Path, model: ModelConfig) -> tuple[dict[str, Tensor], Inf
         UserError: If the file is unreadable, or with a list of the tensors that do not fit the model.
     """
     file = checkpoint_file(file)
-    tensors = read_checkpoint(file)
+    with as_weights_file(file) as weights:
+        tensors = read_checkpoint(weights)
+        is_ours = weights.suffix == ".safetensors" and "format_version" in read_metadata(weights)
+        state, metadata = load_weights(weights) if is_ours else ({}, {})
     try:
-        if file.suffix == ".safetensors" and "format_version" in read_metadata(file):
-            state, metadata = load_weights(file)
+        if is_ours:
             config = InferenceConfig.from_metadata(metadata, file)
         else:
             state, config = _convert_state_dict(tensors, model)

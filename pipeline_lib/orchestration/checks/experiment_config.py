@@ -7,6 +7,8 @@ from typing import Any
 
 from pydantic import ValidationError
 
+from pipeline_lib.artifacts.checkpoint_files import locate_checkpoint, missing_checkpoint
+from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.config.errors import Checked, problems_of
 from pipeline_lib.config.experiments import IMAGENET, IMPORTED, RANDOM, Experiment, checkpoint_file, is_checkpoint_file
 from pipeline_lib.config.model_options import PluginOptions
@@ -84,7 +86,11 @@ def _reference_problems(experiment: Experiment, config: Config) -> Problems:
     yield from unknown_name("retrieval", "protocol", experiment.retrieval, config.protocols)
     yield from unknown_name("views", "protocol", experiment.views, config.protocols)
     yield from unknown_name("motion", "motion", experiment.motion, config.motions)
-    yield from unknown_name("teacher", "experiment", experiment.teacher, trained_experiments(config))
+    if experiment.teacher is not None and is_checkpoint_file(experiment.teacher):
+        recipe_text = f"`extends: ITS_EXPERIMENT`, `init_from: {experiment.teacher}` and `overrides: {{steps: 0}}`"
+        yield "teacher", f"expected an experiment. To use this file, name a new experiment that has {recipe_text}."
+    else:
+        yield from unknown_name("teacher", "experiment", experiment.teacher, trained_experiments(config))
     for protocol in experiment.protocols:
         yield from unknown_name("protocols", "protocol", protocol, config.protocols)
     for key, model in experiment.networks.items():
@@ -262,9 +268,9 @@ class _Checks:
             except UserError as error:
                 yield key, str(error)
                 return
-            if not path.is_file():
+            if not locate_checkpoint(Layout(Path(self.config.output)), path).is_file():
                 hint = "`flowdistill weights list` shows the names of published weights."
-                yield key, f"there is no checkpoint file {path.absolute()}. {hint}"
+                yield key, f"{missing_checkpoint(path)} {hint}"
         elif not name.startswith(IMPORTED):
             valid = [RANDOM, *trained_experiments(self.config), *([IMAGENET] if key == "init_from" else [])]
             if name not in valid and Path(name).exists():

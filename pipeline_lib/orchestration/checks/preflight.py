@@ -14,6 +14,7 @@ from pathlib import Path
 from statistics import fmean
 from typing import Any, NamedTuple
 
+from pipeline_lib.artifacts.checkpoint_files import read_header
 from pipeline_lib.artifacts.fingerprint import PLUGIN_PREFIX
 from pipeline_lib.artifacts.manifest_summary import ManifestSummary, read_summary
 from pipeline_lib.artifacts.provenance import read_metadata
@@ -39,7 +40,7 @@ from pipeline_lib.orchestration.checks.pretrained import (
     unfetchable_weights,
 )
 from pipeline_lib.orchestration.estimate import dataset_size, remaining_cost
-from pipeline_lib.orchestration.reruns import Reruns
+from pipeline_lib.orchestration.reruns import Reruns, differences
 from pipeline_lib.orchestration.runtime.invocations import active_invocations, check_conflicts, workflow_record
 from pipeline_lib.orchestration.runtime.profiles import GPU_RESOURCES
 from pipeline_lib.planning.placement import GpuLimit, describe_shortage, max_gpus, min_gpus
@@ -112,6 +113,7 @@ class Preflight:
         self._check_precomputed_flow(names)
 
         problems = [problem for job in jobs for problem in self._data_problems(job)]
+        problems += filter(None, map(_resume_problem, self._trainings()))
         problems += self._model_problems(self._model_requests(names, jobs))
         if problems:
             raise combine_errors(problems)
@@ -544,6 +546,18 @@ class Preflight:
         for warning in findings["warnings"]:
             self._warn(warning)
         return list(findings["errors"])
+
+
+def _resume_problem(replicate: Replicate) -> str:
+    """Return a message if a training cannot continue from the checkpoint that ``resume`` names, or else ""."""
+    if replicate.resume_checkpoint is None:
+        return ""
+    saved = read_header(replicate.resume_checkpoint)["structure"]
+    changes = first_few(differences(saved, replicate.training.structure))
+    return changes and (
+        f"resume.{replicate}: a training cannot continue after these changes: {changes}. Undo them, or use the "
+        "checkpoint as `init_from` instead."
+    )
 
 
 def _split_remedy(dataset: DatasetConfig, key: str) -> str:

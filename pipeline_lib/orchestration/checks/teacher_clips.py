@@ -1,7 +1,7 @@
 """Check that a teacher gets the kind of clips during distillation that it was trained on.
 
 A teacher always sees its student's time window and crop. If the objective allows it, the data loader resamples them to
-the teacher's size and stride (``loading.sampling.resampled_request``). Any other difference would silently make the
+the teacher's size and stride (``loading.teacher_requests``). Any other difference would silently make the
 teacher worse than the one in the results table, so it is refused.
 """
 

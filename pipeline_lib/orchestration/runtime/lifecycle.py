@@ -120,6 +120,7 @@ class Invocation:
             self._changes = _with_paths_of_files(changes, config_files(self.flags.words))
             self.plan = self._load_plan(self._requested_names())
             _check_folder_name("output", self.plan.layout.root)
+            self.plan.keep_checkpoints()
         self.reruns = Reruns(self.plan, self.flags)
         self._preflight = Preflight(self.reruns, log_message)
 
