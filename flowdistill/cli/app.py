@@ -1,6 +1,7 @@
 """Assemble the Typer app. Workflow jobs bypass it: see ``pipeline_lib.orchestration.runner``."""
 
 import os
+from pathlib import Path
 from typing import Annotated, Any
 
 import typer
@@ -19,6 +20,7 @@ from flowdistill.cli import (
     workflow,
 )
 from pipeline_lib import __version__
+from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.platforms import require_posix
 from pipeline_lib.utils.suggestions import forget_config
@@ -108,13 +110,37 @@ def _hide_flag_types(command: Any) -> None:
         _hide_flag_types(subcommand)
 
 
+def _repeat_configfile(words: list[str]) -> list[str]:
+    """Rewrite Snakemake's ``--configfile a b`` as the repeated option that Typer takes.
+
+    The list ends at the first word that is not a configuration file, so a target may still follow it.
+    """
+    repeated: list[str] = []
+    for word in words:
+        follows_file = repeated[-2:-1] == ["--configfile"] or "".join(repeated[-1:]).startswith("--configfile=")
+        if follows_file and _is_configfile(word):
+            repeated.append("--configfile")
+        repeated.append(word)
+    return repeated
+
+
+def _is_configfile(word: str) -> bool:
+    """Return whether an argument names a YAML file, or an existing JSON or plain file that is not a result."""
+    path = Path(word)
+    if word.startswith("-"):
+        return False
+    return path.suffix in (".yaml", ".yml") or (
+        path.suffix in ("", ".json") and path.is_file() and not Layout.above(path)
+    )
+
+
 def run(words: list[str]) -> int:
     """Run a user command and return its exit status."""
     # Calling the app would swallow Ctrl-C, and a shell loop stops only if the process dies of the signal.
     root = typer.main.get_command(app)
     _hide_flag_types(root)
     try:
-        with root.make_context("flowdistill", words) as context:
+        with root.make_context("flowdistill", _repeat_configfile(words)) as context:
             return root.invoke(context) or 0
     except typer.Exit as stop:
         return stop.exit_code

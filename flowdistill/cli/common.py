@@ -40,7 +40,7 @@ def _config_option(name: str, text: str, metavar: str) -> Any:
 
 Project = Annotated[Path | None, _config_option("--project", "The folder that contains config.yaml.", "FOLDER")]
 ConfigFiles = Annotated[
-    list[Path] | None, _config_option("--configfile", "Read settings from this file. Can be repeated.", "FILE")
+    list[Path] | None, _config_option("--configfile", "Read settings from one or more files.", "FILE")
 ]
 Settings = Annotated[list[str] | None, _config_option("--set", "Override one setting. Can be repeated.", "KEY=VALUE")]
 OtherRoot = Annotated[

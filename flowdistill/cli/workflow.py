@@ -41,7 +41,7 @@ def run(
     --cores N          Use N CPU cores instead of all.
     --device DEVICE    Compute on `cpu` or `cuda`.
     --dry-run          Show which stages would run, and why. Add -p to list every job.
-    --configfile FILE  Read settings from FILE. Can be repeated.
+    --configfile FILE  Read settings from one or more files.
     --set KEY=VALUE    Override one setting. Can be repeated.
     --profile NAME     Submit the jobs to a cluster, as in --profile slurm.
     --forcerun RULE    Recompute a stage even if it is up to date.
