@@ -9,12 +9,14 @@ from pathlib import Path
 import pytest
 import torch
 from packed_set import PackedSet, make_packed_set, tiny_training
-from small_networks import built, noise, small
+from small_networks import SMALL, built, noise, small
 from tiny_backbones import FAMILIES as HUB_FAMILIES
 from tiny_backbones import tiny_backbone, tiny_timm_backbone
 from torch import nn
 
 from flowdistill.__main__ import main
+from pipeline_lib.config.model_registry import NETWORKS
+from pipeline_lib.config.models import ModelConfig
 from pipeline_lib.models.batch_norm import batch_norms
 from pipeline_lib.models.io import load_weights
 from pipeline_lib.training.memory import apply_activation_checkpointing, fits
@@ -87,6 +89,32 @@ def test_checkpointing_saves_memory_with_the_same_gradients_and_statistics(name:
         assert less < 0.6 * kept or name not in FAMILIES
         assert actual.keys() == expected.keys()
         assert all(torch.equal(actual[key], tensor) for key, tensor in expected.items())
+
+
+def registered_networks() -> Iterator[tuple[str, int]]:
+    """Yield each built-in model with each number of input channels that it takes. ``hub`` is tested above."""
+    for name in NETWORKS.keys() - {"hub"}:
+        yield name, 3
+        if ModelConfig(name=name).parsed_options.takes_flow:
+            yield name, 2
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("name", "in_channels"), sorted(registered_networks()))
+def test_every_registered_model_has_the_same_gradients_with_checkpointing(name: str, in_channels: int) -> None:
+    plain = (small if NETWORKS[name].module in SMALL else built)(name, in_channels=in_channels).train()
+    checkpointed = copy.deepcopy(plain)
+    apply_activation_checkpointing(checkpointed)
+    clip = noise(plain)
+
+    results = []
+    for network in (plain, checkpointed):
+        torch.manual_seed(3)
+        # The hooks of `fake_gpu` would turn off autograd's check for tensors that were modified in place.
+        network(clip).square().sum().backward()
+        gradients = {key: parameter.grad for key, parameter in network.named_parameters()}
+        results.append(gradients | dict(network.named_buffers()))
+    torch.testing.assert_close(*results, rtol=0, atol=0)
 
 
 @pytest.fixture(scope="module")
