@@ -4,6 +4,8 @@ motions:
   tvl1: {method: tvl1, frame_offset: 1, bound: 20.0, jpeg_quality: 95}
   # For the preset `gpu`. `tvl1` rounds motion below 0.08 px to zero, and this only below 0.004 px.
   tvl1_compressed: {method: tvl1, compress: 0.05, bound: 20.0}
+  # RAFT in place of TV-L1, between the same frames and with the same bound.
+  raft: {method: raft, frame_offset: 1, bound: 20.0, jpeg_quality: 95}
   # R(2+1)D's temporal stream.
   farneback: {method: farneback, frame_offset: 1, bound: 20.0, jpeg_quality: 95}
   # For two-phase distillation on frame pairs, as in `demo`.

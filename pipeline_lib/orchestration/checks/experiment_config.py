@@ -308,7 +308,8 @@ class _Checks:
         # Not a validator of Recipe: jobs also load shrunken recipes, whose milestones may reach the last step.
         for name in ("milestones", "restarts"):
             unreached = [step for step in getattr(recipe.schedule, name) if step >= recipe.num_steps]
-            if unreached:
+            # An experiment without steps only evaluates its initial weights, whatever schedule it has inherited.
+            if unreached and recipe.steps != 0:
                 hint = "change them too, or use `debug_scale` to scale the whole recipe."
                 yield "overrides", f"schedule.{name}: {unreached} are never reached in {recipe.steps} steps; {hint}"
         for name, text in objective.recipe_problems(recipe):
@@ -442,7 +443,17 @@ class _Checks:
         is_evaluated = experiment.protocols or experiment.retrieval or self.recipe.val_every
         evaluates_flow = "flow" in eval_modalities(objective.task or "classification", experiment.modality)
         if motion.training_videos_only and is_evaluated and evaluates_flow:
-            yield "motion", f"the evaluation needs `{name}` too. Remove motions.{name}.training_videos_only."
+            others = [
+                f"`{key}`"
+                for key, other in self.config.motions.items()
+                if other.method == motion.method and not other.training_videos_only
+            ]
+            alternative = f"Choose {' or '.join(others)}, or set" if others else "Set"
+            yield (
+                "motion",
+                f"`{name}` is computed for training videos only, but the evaluation needs it too. {alternative} "
+                f"motions.{name}.training_videos_only to false.",
+            )
 
     def data_fits(self) -> Problems:
         experiment = self.experiment

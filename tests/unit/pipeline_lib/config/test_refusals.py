@@ -155,7 +155,7 @@ MISTAKES: list[tuple[dict[str, Any], str, tuple[str, ...]]] = [
     (
         one("teacher_demo", motion="raft_back5"),
         "experiments.teacher_demo.motion",
-        ("motions.raft_back5.training_videos_only",),
+        ("`raft`", "motions.raft_back5.training_videos_only"),
     ),
     (one("teacher_demo", motion="flow_edges"), "experiments.teacher_demo.motion", ("flow_edges", "flow")),
     (

@@ -263,6 +263,14 @@ def test_a_target_depends_on_the_datasets_of_all_upstream_experiments(planned: A
     assert planned().datasets_behind("demo_d3d") == ["synthetic", "synthetic_transfer"]
 
 
+def test_raft_replaces_tvl1_in_d3d_with_one_setting(planned: Any) -> None:
+    plan = planned({"experiments": {"teacher_k400": {"motion": "raft"}}})
+    plan.datasets_behind("distill_k400")
+    flow = plan.replicate("d3d_k400").training.motion_kind
+    tvl1 = plan.configuration.motions["tvl1"]
+    assert (flow.method, flow.frame_offset, flow.bound) == ("raft", tvl1.frame_offset, tvl1.bound)
+
+
 def test_the_intermediates_of_a_target_include_the_teachers_shards(
     planned: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
