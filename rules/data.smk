@@ -133,8 +133,7 @@ rule extract_motion:
         "../envs/flow.yaml"
     threads: lambda wildcards: gpu_threads(1, shard_threads(wildcards))
     resources:
-        launcher=launcher(1),
-        gpu_permille=gpu_permille(1),
+        **one_gpu("extract_motion"),
     params:
         arguments=stage_arguments("extract_motion"),
     shell:
@@ -147,6 +146,8 @@ use rule extract_motion as extract_motion_later with:
     wildcard_constraints:
         motion=motions_of("extract_motion_later"),
     priority: 9
+    resources:
+        **one_gpu("extract_motion_later"),
 
 
 use rule extract_motion as extract_motion_on_cpu with:
@@ -194,8 +195,7 @@ rule propose:
         "../envs/proposals.yaml"
     threads: gpu_threads(1)
     resources:
-        launcher=launcher(1),
-        gpu_permille=gpu_permille(1),
+        **one_gpu("propose"),
     params:
         arguments=stage_arguments("propose"),
     shell:

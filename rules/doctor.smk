@@ -11,10 +11,13 @@ from pipeline_lib.planning.placement import Placement
 FOLDER = Path(config["folder"])
 prepare_process(Path(config["launchers"]))
 
-RESOURCES = read_flags(sys.argv).resources
+FLAGS = read_flags(sys.argv)
+RESOURCES = FLAGS.resources
 LIMIT = RESOURCES.limit("distill")
 PLACEMENT = Placement(LIMIT.nodes, LIMIT.gpus_per_node)
 REQUEST = RESOURCES.request("distill", PLACEMENT)
+if config["device"] == "cpu":
+    REQUEST = {name: value for name, value in REQUEST.items() if name not in ("gres", "gpu")}
 
 
 # The rule is called `distill` so that the profile gives it the nodes, GPUs and launcher of the largest distillation.
@@ -35,4 +38,4 @@ rule distill:
 
 
 onstart:
-    supervise_jobs()
+    supervise_jobs(FLAGS, Path(config["submissions"]), FOLDER)

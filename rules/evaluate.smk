@@ -26,8 +26,7 @@ rule evaluate_run:
         "../envs/training.yaml"
     threads: gpu_threads(1)
     resources:
-        launcher=launcher(1),
-        gpu_permille=gpu_permille(1),
+        **one_gpu("evaluate_run"),
     params:
         arguments=stage_arguments("evaluate"),
     shell:
@@ -48,6 +47,8 @@ use rule evaluate_run as retrieve with:
         writes("evaluations/{experiment}/{split}-{seed}/{protocol}/retrieval.json"),
     log:
         log_file("retrieve/{experiment}/{split}-{seed}/{protocol}"),
+    resources:
+        **one_gpu("retrieve"),
     params:
         arguments=stage_arguments("retrieve"),
 
@@ -66,6 +67,8 @@ use rule evaluate_run as features with:
         writes("evaluations/{experiment}/{split}-{seed}/{protocol}/features.parquet"),
     log:
         log_file("features/{experiment}/{split}-{seed}/{protocol}"),
+    resources:
+        **one_gpu("features"),
     params:
         arguments=stage_arguments("features"),
 
@@ -109,6 +112,8 @@ use rule evaluate_run as time_inference with:
         log_file("time_inference/{target}"),
     wildcard_constraints:
         target=r"\w+",
+    resources:
+        **one_gpu("time_inference"),
     params:
         arguments=stage_arguments("time_inference"),
 

@@ -1,22 +1,23 @@
-"""Share this machine's cores and GPUs among jobs, and fit a training's request to the limits of a cluster profile."""
+"""Share this machine's cores and GPUs among jobs, and fit their requests to the limits of a cluster profile."""
 
 from snakemake.exceptions import WorkflowError
 
 from pipeline_lib.orchestration.runtime.lifecycle import exit_on_user_error
 from pipeline_lib.orchestration.runtime.profiles import GPU_RESOURCES
-from pipeline_lib.planning.placement import GpuLimit, min_gpus
+from pipeline_lib.planning.placement import GpuLimit, Placement, min_gpus
 from pipeline_lib.utils.cpu import cores, visible_cores
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.gpu import CORES_PER_GPU, usable_gpus
 
+# What a job requests from a cluster must not depend on the machine that submits it.
 try:
-    PROVIDED_CORES = workflow.cores
+    PROVIDED_CORES = 1 if FLAGS.submits_jobs else workflow.cores
 except WorkflowError:
     PROVIDED_CORES = 1
 
 # In a container with a CPU quota, `--cores all` counts the host's cores, and that many jobs would not fit into memory.
 CORES_PER_THREAD = PROVIDED_CORES // cores() if PROVIDED_CORES == visible_cores() >= cores() else 1
-NUM_GPUS = 0 if CONFIG.hardware.device == "cpu" else len(usable_gpus())
+NUM_GPUS = 0 if CONFIG.hardware.device == "cpu" or FLAGS.submits_jobs else len(usable_gpus())
 
 
 # The default profile cannot know how many GPUs there are, so jobs reserve GPUs in thousandths of the machine's total.
@@ -54,6 +55,13 @@ def cluster_resource(name):
 CLUSTER_RESOURCES = {name: cluster_resource(name) for name in GPU_RESOURCES}
 
 
+def one_gpu(rule_name):
+    """Return the resources of a rule whose jobs use one GPU, unless the device is the CPU."""
+    request = FLAGS.resources.request(rule_name, None if CONFIG.hardware.device == "cpu" else Placement(1, 1))
+    cluster_resources = {name: request[name] for name in GPU_RESOURCES if name in request}
+    return {**cluster_resources, "launcher": launcher(1), "gpu_permille": gpu_permille(1)}
+
+
 def training_threads(wildcards):
     rule_name, placement = cluster_placement(wildcards)
     cluster_threads = FLAGS.resources.threads(rule_name, placement) if placement else 0
@@ -89,6 +97,8 @@ def cpu_threads(num_jobs, least=1):
     A job can start only when all of its cores are free, so no job reserves more than half of the machine. On a machine
     with GPUs, CPU jobs reserve as many cores as GPU jobs do, so that neither kind of job can starve the other.
     """
+    if FLAGS.submits_jobs:
+        return 1
     if NUM_GPUS:
         return PROVIDED_CORES // max(1, PROVIDED_CORES // gpu_threads(CONFIG.hardware.gpus_per_training or 1))
     return max(least * CORES_PER_THREAD, PROVIDED_CORES // max(2, num_jobs))

@@ -305,7 +305,7 @@ def write_results(
         if profile and shards:
             job = ShardJob(task=task, options=options, directory=Path.cwd(), model_digest=worker.digest)
             write_bytes(batch.folder / _JOB_FILE, job.model_dump_json().encode())
-            batch.submit(shards, profile)
+            batch.submit(shards, profile, options.device)
         else:
             batch.run(shards, worker)
 

@@ -28,6 +28,7 @@ from pipeline_lib.artifacts.progress import Progress
 from pipeline_lib.datasets.clip_lists import Segment
 from pipeline_lib.orchestration.estimate import Limits
 from pipeline_lib.orchestration.load_config import library_project
+from pipeline_lib.orchestration.runtime.flags import read_flags
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.storage import StorageError, as_path
 from pipeline_lib.video.content import printable
@@ -272,28 +273,19 @@ class Batch:
                         journal.store(item, [result.model_dump_json().encode()])
                         progress.advance()
 
-    def submit(self, shards: Sequence[str], profile: Path) -> None:
-        """Process each shard in a Snakemake job, with the profile's executor and resources."""
-        submit("rules/batch.smk", self.folder, [f"{shard}.done" for shard in shards], profile)
+    def submit(self, shards: Sequence[str], profile: Path, device: str) -> None:
+        """Process each shard in a Snakemake job, with the profile's executor and the resources for this device."""
+        # The working folder may be somebody else's run, so neither the rules nor a default profile come from there.
+        project = library_project()
+        profile = find_profile(project, profile).absolute()
+        options = ["--profile", str(profile), "--workflow-profile", "none", "--directory", str(self.folder.absolute())]
+        options += ["--config", f"device={device}"]
+        if Limits.of_profile(profile).jobs is None and not read_flags(["snakemake", *options]).submits_jobs:
+            options += ["--cores", "all"]
 
-
-def submit(snakefile: str, folder: Path, targets: Sequence[str], profile: Path) -> None:
-    """Run a workflow that processes shards of videos, and wait for it.
-
-    Args:
-        snakefile: The workflow, relative to the project.
-        folder: The working directory of the workflow.
-        targets: The files to create in that folder.
-        profile: The Snakemake profile that sets the executor and the resources.
-    """
-    # The working folder may be somebody else's run, so neither the rules nor a default profile come from there.
-    project = library_project()
-    profile = find_profile(project, profile).absolute()
-    options = ["--profile", str(profile), "--workflow-profile", "none", "--directory", str(folder.absolute())]
-    if Limits.of_profile(profile).jobs is None:
-        options += ["--cores", "all"]
-    status = run_workflow(project, targets, options, snakefile, name=str(folder))
-    if status == 128 + signal.SIGINT:
-        raise KeyboardInterrupt
-    if status:
-        raise UserError("Some videos were not processed. Run the same command again to resume.")
+        targets = [f"{shard}.done" for shard in shards]
+        status = run_workflow(project, targets, options, "rules/batch.smk", name=str(self.folder))
+        if status == 128 + signal.SIGINT:
+            raise KeyboardInterrupt
+        if status:
+            raise UserError("Some videos were not processed. Run the same command again to resume.")

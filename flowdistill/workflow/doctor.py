@@ -2,11 +2,13 @@
 
 import logging
 import math
+import signal
 import subprocess
 import sys
 import tempfile
 import time
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from dataclasses import replace
 from functools import cached_property
 from pathlib import Path
@@ -30,6 +32,7 @@ from pipeline_lib.motion.self_test import SHIFT, check_against_cpu, check_flow, 
 from pipeline_lib.objectives.base import Outputs, TrainModule
 from pipeline_lib.objectives.distillation import DistillationObjective
 from pipeline_lib.orchestration.plan import Plan
+from pipeline_lib.orchestration.runtime.slurm_queue import QueueWatcher
 from pipeline_lib.report.paper_tables.complexity import count
 from pipeline_lib.training.train import prepare_torch
 from pipeline_lib.utils.caches import python_environment
@@ -41,6 +44,7 @@ from pipeline_lib.video.ffmpeg import ffmpeg_version
 logger = logging.getLogger(__name__)
 
 NCCL_SECONDS = 180
+QUEUE_POLL_SECONDS = 15
 
 
 class SkippedError(Exception):
@@ -207,11 +211,21 @@ class Doctor:
         folder = Path(tempfile.mkdtemp(prefix="doctor-", dir=logs))
 
         values = [f"folder={folder}", f"launchers={project}/profiles/slurm", f"device={self.config.hardware.device}"]
+        submissions = folder / "submissions.jsonl"
+        values.append(f"submissions={submissions}")
         options = ["--profile", str(self.profile), "--retries", "0", "--nolock", "--config", *values]
         command = snakemake_command(project, ["distill"], options, "rules/doctor.smk")
         logger.info(f"Waiting for a test job submitted with {self.profile}. Its logs are in {folder}.")
-        with (folder / "snakemake.log").open("w") as log:
-            status = subprocess.call(command, stdout=log, stderr=log)
-        if status:
+        watcher = QueueWatcher(submissions, logger.info)
+        with (folder / "snakemake.log").open("w") as log, subprocess.Popen(command, stdout=log, stderr=log) as process:
+            while process.returncode is None:
+                with suppress(subprocess.TimeoutExpired):
+                    process.wait(QUEUE_POLL_SECONDS)
+                jobs = watcher.report() if submissions.exists() else []
+                if any(job.remedy for job in jobs):
+                    # Snakemake cancels the job.
+                    process.send_signal(signal.SIGINT)
+                    raise UserError(f"the job cannot start: {jobs[0].describe()}")
+        if process.returncode:
             raise UserError(f"the job failed: see the logs in {folder}. Set NCCL_DEBUG=INFO for more detail.")
         return (folder / "result.txt").read_text(encoding="utf-8")

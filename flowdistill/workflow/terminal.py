@@ -21,7 +21,7 @@ from rich.progress import BarColumn, Progress, TaskID, TextColumn
 from pipeline_lib.artifacts.checksums import digest
 from pipeline_lib.artifacts.job_status import STATUS_FOLDER, JobStatus
 from pipeline_lib.artifacts.locks import LockHeldError, artifact_lock
-from pipeline_lib.orchestration.runtime.flags import PREVIEW_FILE, USER_COMMAND, read_flags
+from pipeline_lib.orchestration.runtime.flags import PREVIEW_FILE, USER_COMMAND, read_flags, with_profile_settings
 from pipeline_lib.orchestration.runtime.interrupts import WATCHER
 from pipeline_lib.orchestration.runtime.monitor import Monitor, job_label
 from pipeline_lib.utils.errors import UserError
@@ -97,12 +97,12 @@ def snakemake_command(
     Args:
         project: The folder of the Snakefile and the built-in profiles.
         targets: Rules or files to make.
-        options: Snakemake's options. Unless they set cores, jobs or a profile, all cores are used.
+        options: Snakemake's options. Unless they set cores, jobs, a profile or a cluster, all cores are used.
         snakefile: The workflow, relative to ``project``.
     """
-    words = with_absolute_profile(project, options)
+    words = with_profile_settings(with_absolute_profile(project, options))
     has_cores = any(word.startswith(("-c", "--cores", "-j", "--jobs", "--profile")) for word in words)
-    cores = [] if has_cores else ["--cores", "all"]
+    cores = [] if has_cores or read_flags(["snakemake", *words]).submits_jobs else ["--cores", "all"]
     snakemake = [sys.executable, "-m", "snakemake", "--snakefile", str(project / snakefile)]
     return [*snakemake, *cores, *words, "--", *targets]
 

@@ -115,6 +115,11 @@ class Jobs:
         # Some results come with further files, such as the synthetic videos or the TensorBoard logs.
         return str(self.layout.key(self.layout.provenance_file(path) or path))
 
+    def wildcards(self, name: str) -> dict[str, str]:
+        """Return the wildcards of the job that makes an artifact, or none if no stage makes it."""
+        matches = (rule.match(name) for rule in self.rules.values())
+        return next((dict(wildcards) for wildcards in matches if wildcards is not None), {})
+
     def replicate(self, wildcards: Mapping[str, str]) -> Replicate:
         """Return the replicate that the wildcards ``experiment``, ``split`` and ``seed`` name."""
         return self.plan.replicate(wildcards["experiment"], wildcards["split"], wildcards["seed"])

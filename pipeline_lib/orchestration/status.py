@@ -9,7 +9,7 @@ import socket
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
-from functools import cache, partial
+from functools import cache, cached_property, partial
 from pathlib import Path
 from typing import Literal
 
@@ -22,8 +22,15 @@ from pipeline_lib.download.summary import describe_changes, describe_failures
 from pipeline_lib.orchestration.jobs import STAGE_RULES, UnknownArtifactError
 from pipeline_lib.orchestration.plan import Plan
 from pipeline_lib.orchestration.reruns import Reruns
-from pipeline_lib.orchestration.runtime.invocations import ActiveInvocation, InvocationRecord, active_invocations
-from pipeline_lib.orchestration.runtime.slurm import job_states
+from pipeline_lib.orchestration.runtime.invocations import (
+    ActiveInvocation,
+    InvocationRecord,
+    active_invocations,
+    submissions_file,
+)
+from pipeline_lib.orchestration.runtime.slurm import user_jobs
+from pipeline_lib.orchestration.runtime.slurm_commands import read_submissions
+from pipeline_lib.orchestration.runtime.slurm_queue import WaitingJob, waiting_jobs
 from pipeline_lib.utils.errors import UserError, counted, first_few
 from pipeline_lib.utils.platforms import user_name
 from pipeline_lib.utils.suggestions import suggest
@@ -52,7 +59,7 @@ class JobState:
 
     Attributes:
         name: The artifact's path below the output root.
-        detail: Why the result is stale, how far the job is, or how it ended.
+        detail: Why the result is stale, why the job waits in SLURM, how far it is, or how it ended.
         seconds_left: The estimate of a running job, if it has one.
         log: The log of a running or failed job.
         debug_command: A shell command that repeats a failed job in the terminal.
@@ -175,10 +182,28 @@ def stage_name(name: str) -> str:
 class _Activity:
     """Find out which jobs of an output root are still alive, from their processes, their invocations and SLURM."""
 
-    def __init__(self, layout: Layout) -> None:
-        self.invocations = active_invocations(layout)
-        self.status = cache(partial(read_job_status, layout))
-        self._job_states = cache(job_states)
+    def __init__(self, reruns: Reruns) -> None:
+        self.invocations = active_invocations(reruns.layout)
+        self.status = cache(partial(read_job_status, reruns.layout))
+        self._reruns = reruns
+        self._user_jobs = cache(user_jobs)
+
+    @cached_property
+    def _waiting_jobs(self) -> list[WaitingJob]:
+        jobs = []
+        for invocation in self.invocations:
+            record = invocation.record
+            submissions = read_submissions(submissions_file(self._reruns.layout, record.invocation_id))
+            if submissions and record.user:
+                jobs += waiting_jobs(submissions, self._user_jobs(record.user))
+        return jobs
+
+    def waiting_job(self, name: str) -> WaitingJob | None:
+        """Return the job of an artifact, if it has been handed to SLURM and has not started."""
+        wildcards = self._reruns.jobs.wildcards(name) if self._waiting_jobs else {}
+        # A job's wildcards also include its token.
+        jobs = (job for job in self._waiting_jobs if wildcards and wildcards.items() <= job.wildcards.items())
+        return next((job for job in jobs if job.rule == self._reruns.rule(name)), None)
 
     def writers(self, name: str) -> list[InvocationRecord]:
         """Return the invocations that are going to make an artifact."""
@@ -191,12 +216,14 @@ class _Activity:
         """Return a job's state in SLURM, ``ENDED`` if SLURM no longer lists the job, or "" if the state is unknown."""
         invocation = self._invocation(status)
         user = invocation.record.user if invocation else user_name()
-        states = self._job_states(user) if status.slurm_job and user else None
-        if states is None:
+        queue = self._user_jobs(user) if status.slurm_job and user else None
+        if queue is None:
             return ""
+        if status.slurm_job in queue:
+            return queue[status.slurm_job].state
         # Many clusters hide the jobs of other users.
         has_ended = user == user_name() and status.silence > _SLURM_MEMORY_SECONDS
-        return states.get(status.slurm_job, "ENDED" if has_ended else "")
+        return "ENDED" if has_ended else ""
 
     def is_running(self, status: JobStatus) -> bool:
         """Return whether a job is running, as opposed to having finished or having been killed."""
@@ -258,6 +285,12 @@ def stale_reason(reruns: Reruns, name: str) -> str:
 
 def _unfinished_job(layout: Layout, name: str, activity: _Activity) -> JobState:
     """Return the state of a job that has to run but is not running: ``failed``, ``queued`` or ``pending``."""
+    waiting = activity.waiting_job(name)
+    if waiting and waiting.is_refused:
+        return JobState(name, "failed", waiting.warning())
+    if waiting:
+        return JobState(name, "queued", waiting.describe(), warnings=[waiting.warning()] if waiting.remedy else [])
+
     status = activity.status(name)
     writers = activity.writers(name)
     if status and status.outcome in ("", "failed"):
@@ -371,7 +404,7 @@ def _all_jobs(reruns: Reruns, paths: Sequence[Path], activity: _Activity) -> Ite
 def workflow_status(reruns: Reruns, paths: Sequence[Path]) -> Status:
     """Determine the state of every job that the given result files depend on."""
     layout = reruns.layout
-    activity = _Activity(layout)
+    activity = _Activity(reruns)
 
     jobs = defaultdict(list)
     rules = {}
@@ -394,7 +427,7 @@ def _stage_row(stage: StageState) -> list[str]:
     if stage.state == "failed":
         details = ["see below"]
     if len(stage.jobs) > 1 and stage.state == "running":
-        details = []
+        details = [job.detail for job in stage.jobs if job.state == "queued" and job.detail][:1]
     if len(stage.counts) > 1:
         details.insert(0, ", ".join(f"{count} {state}" for state, count in stage.counts.items() if state != "done"))
     if len(stage.jobs) > 1 and stage.seconds_left is not None:

@@ -2,13 +2,13 @@
 # This file holds all site-specific settings. Edit it, or a copy of its folder, as described in docs/cluster.md.
 executor: slurm
 jobs: 100                                     # jobs in the queue at a time
+cores: 1024                                   # the most that one job may request; a dry run would otherwise assume 1
 # A job that ran out of time or memory, or lost its node, is resubmitted and resumes. A training job can therefore run
 # for up to (retries + 1) times its time limit. Raise this number if jobs are often preempted.
 retries: 8
 slurm-status-command: squeue                  # works without accounting; use sacct if there is slurmdbd
 slurm-init-seconds-before-status-checks: 5
 slurm-requeue: true                           # after a node failure or a preemption
-slurm-logdir: output/logs/slurm               # SLURM's own output, beside the stages' logs
 latency-wait: 30                              # seconds that a shared file system may take to show a file
 rerun-incomplete: true
 keep-going: true
@@ -22,8 +22,8 @@ default-resources:
   runtime: 60                                 # minutes
   mem_mb: 4000 * min(attempt, 3)              # the first retries get more
   disk_mb: 1000                               # unused by SLURM; the default would look at inputs that do not exist yet
-  # Two minutes before the time limit each process gets SIGUSR1: the trainer saves a checkpoint and exits, and the retry resumes from it.
-  slurm_extra: "'--signal=USR1@120'"
+  # Two minutes before its time limit, a training is told to save a checkpoint and exit. If that takes longer, allow more:
+  # slurm_extra: "'--signal=USR1@300'"
 
 set-threads:
   manifest: 16
@@ -36,24 +36,23 @@ set-threads:
   evaluate_run: 8
   retrieve: 8
   features: 8
+  time_inference: 8
   infer: 8
-  embed: 8
 
-# If the GPUs are in a separate partition, add `slurm_partition: gpu` to each rule below with `gpu` or `max_gres`.
+# If the GPUs are in a separate partition, add `slurm_partition: gpu` to each rule below with `max_gres`.
 set-resources:
   manifest: {runtime: 720, mem_mb: "16000 * min(attempt, 3)"}
   extract_frames: {runtime: "240 * min(attempt, 3)", mem_mb: "8000 * min(attempt, 3)"}
   # One GPU per job; the scheduler decides how many jobs run at a time.
-  extract_motion: &motion {runtime: "480 * min(attempt, 3)", mem_mb: "16000 * min(attempt, 3)", gpu: 1}
+  extract_motion: &motion {runtime: "480 * min(attempt, 3)", mem_mb: "16000 * min(attempt, 3)", max_gres: "gpu:1"}
   extract_motion_later: *motion
   extract_motion_on_cpu: {runtime: "480 * min(attempt, 3)", mem_mb: "16000 * min(attempt, 3)"}   # Farneback, frame difference
-  propose: {runtime: "480 * min(attempt, 3)", mem_mb: "16000 * min(attempt, 3)", gpu: 1}   # a person detector on keyframes
-  evaluate_run: {runtime: "480 * min(attempt, 3)", mem_mb: "32000 * min(attempt, 3)", gpu: 1}
-  retrieve: {runtime: "480 * min(attempt, 3)", mem_mb: "32000 * min(attempt, 3)", gpu: 1}
-  features: {runtime: "480 * min(attempt, 3)", mem_mb: "32000 * min(attempt, 3)", gpu: 1}
-  time_inference: {runtime: 60, mem_mb: "16000 * min(attempt, 3)", gpu: 1}
-  infer: {runtime: "240 * min(attempt, 3)", mem_mb: "16000 * min(attempt, 3)", gpu: 1}   # predict and features with --profile
-  embed: {runtime: "240 * min(attempt, 3)", mem_mb: "16000 * min(attempt, 3)", gpu: 1}
+  propose: {runtime: "480 * min(attempt, 3)", mem_mb: "16000 * min(attempt, 3)", max_gres: "gpu:1"}   # a person detector on keyframes
+  evaluate_run: {runtime: "480 * min(attempt, 3)", mem_mb: "32000 * min(attempt, 3)", max_gres: "gpu:1"}
+  retrieve: {runtime: "480 * min(attempt, 3)", mem_mb: "32000 * min(attempt, 3)", max_gres: "gpu:1"}
+  features: {runtime: "480 * min(attempt, 3)", mem_mb: "32000 * min(attempt, 3)", max_gres: "gpu:1"}
+  time_inference: {runtime: 60, mem_mb: "16000 * min(attempt, 3)", max_gres: "gpu:1"}
+  infer: {runtime: "240 * min(attempt, 3)", mem_mb: "16000 * min(attempt, 3)", max_gres: "gpu:1"}   # predict and features with --profile
   # The most that a training may have. Each job requests only the GPUs that its recipe can use (docs/cluster-reference.md).
   train_teacher: &training
     max_gres: "gpu:8"                         # GPUs per node, or with their type: "gpu:a100:8"

@@ -2,13 +2,13 @@
 # This file holds all site-specific settings. Edit it, or a copy of its folder, as described in docs/cluster.md.
 executor: slurm
 jobs: 4                                       # jobs in the queue at a time; those that need the GPU wait for it
+cores: 1024                                   # the most that one job may request; a dry run would otherwise assume 1
 # Jobs with short time limits are scheduled sooner. Each retry resumes from a checkpoint, so a training job can run for
 # up to (retries + 1) times its time limit.
 retries: 20
 slurm-status-command: squeue                  # works without accounting; use sacct if there is slurmdbd
 slurm-init-seconds-before-status-checks: 5
 slurm-requeue: true                           # after a node failure or a preemption
-slurm-logdir: output/logs/slurm               # SLURM's own output, beside the stages' logs
 latency-wait: 30                              # seconds that a shared file system may take to show a file
 rerun-incomplete: true
 keep-going: true
@@ -22,8 +22,8 @@ default-resources:
   runtime: 30                                 # minutes
   mem_mb: 4000 * min(attempt, 3)              # the first retries get more
   disk_mb: 1000                               # unused by SLURM; the default would look at inputs that do not exist yet
-  # Two minutes before the time limit each process gets SIGUSR1: the trainer saves a checkpoint and exits, and the retry resumes from it.
-  slurm_extra: "'--signal=USR1@120'"
+  # Two minutes before its time limit, a training is told to save a checkpoint and exit. If that takes longer, allow more:
+  # slurm_extra: "'--signal=USR1@300'"
 
 set-threads:
   manifest: 4
@@ -36,28 +36,27 @@ set-threads:
   evaluate_run: 4
   retrieve: 4
   features: 4
+  time_inference: 4
   infer: 4
-  embed: 4
   train_teacher: 8                            # cores for the data loader
   train_baseline: 8
   distill: 8
   pretrain: 8
   finetune: 8
 
-# If the GPUs are in a separate partition, add `slurm_partition: gpu` to each rule below with `gpu` or `max_gres`.
+# If the GPUs are in a separate partition, add `slurm_partition: gpu` to each rule below with `max_gres`.
 set-resources:
   manifest: {runtime: 120}
   extract_frames: {runtime: 120, mem_mb: "8000 * min(attempt, 3)"}
-  extract_motion: &motion {runtime: 120, mem_mb: "16000 * min(attempt, 3)", gpu: 1}
+  extract_motion: &motion {runtime: 120, mem_mb: "16000 * min(attempt, 3)", max_gres: "gpu:1"}
   extract_motion_later: *motion
   extract_motion_on_cpu: {runtime: 120, mem_mb: "16000 * min(attempt, 3)"}   # Farneback, frame difference
-  propose: {runtime: 240, mem_mb: "16000 * min(attempt, 3)", gpu: 1}
-  evaluate_run: {runtime: 120, mem_mb: "16000 * min(attempt, 3)", gpu: 1}
-  retrieve: {runtime: 120, mem_mb: "16000 * min(attempt, 3)", gpu: 1}
-  features: {runtime: 120, mem_mb: "16000 * min(attempt, 3)", gpu: 1}
-  time_inference: {runtime: 60, mem_mb: "16000 * min(attempt, 3)", gpu: 1}
-  infer: {runtime: 120, mem_mb: "16000 * min(attempt, 3)", gpu: 1}   # predict and features with --profile
-  embed: {runtime: 120, mem_mb: "16000 * min(attempt, 3)", gpu: 1}
+  propose: {runtime: 240, mem_mb: "16000 * min(attempt, 3)", max_gres: "gpu:1"}
+  evaluate_run: {runtime: 120, mem_mb: "16000 * min(attempt, 3)", max_gres: "gpu:1"}
+  retrieve: {runtime: 120, mem_mb: "16000 * min(attempt, 3)", max_gres: "gpu:1"}
+  features: {runtime: 120, mem_mb: "16000 * min(attempt, 3)", max_gres: "gpu:1"}
+  time_inference: {runtime: 60, mem_mb: "16000 * min(attempt, 3)", max_gres: "gpu:1"}
+  infer: {runtime: 120, mem_mb: "16000 * min(attempt, 3)", max_gres: "gpu:1"}   # predict and features with --profile
   # Training memory does not grow with retries: most of them follow a time limit, and SLURM refuses more than a node has.
   # One process on one GPU: no `launcher` is needed.
   train_teacher: &training {runtime: 240, mem_mb: 32000, max_gres: "gpu:1"}

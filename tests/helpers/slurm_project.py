@@ -1,11 +1,17 @@
 """Run the small project with the cluster profile, scaled down to one small node."""
 
+import os
 import re
+import secrets
 import subprocess
 import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import IO, Any
 
+import pytest
 import yaml
+from desktop import wait_until
 from small_project import Outcome, Project, Run
 
 # These resources replace the profile's, which the test node cannot provide.
@@ -83,6 +89,22 @@ def queue(*columns: str) -> list[list[str]]:
     command = ["squeue", "--noheader", "--states=pending,running", f"--format={form}"]
     text = subprocess.run(command, check=True, capture_output=True, text=True).stdout
     return [line.split("|") for line in text.splitlines()]
+
+
+@contextmanager
+def partition(minutes: int) -> Iterator[str]:
+    """Create a partition with a time limit, and yield its name."""
+    if os.getuid() != 0:
+        pytest.skip("creating a partition needs root")
+    name = f"short_{secrets.token_hex(2)}"
+    subprocess.run(["scontrol", "create", f"PartitionName={name}", "Nodes=ALL", f"MaxTime={minutes}"], check=True)
+    try:
+        yield name
+    finally:
+        subprocess.run(["scancel", f"--partition={name}"], check=False)
+        # SLURM keeps a partition until its jobs have ended.
+        command = ["scontrol", "delete", f"PartitionName={name}"]
+        wait_until(lambda: subprocess.run(command, capture_output=True, check=False).returncode == 0, 120)
 
 
 def nodes_of(job: str) -> int:

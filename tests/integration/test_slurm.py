@@ -31,6 +31,7 @@ from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.orchestration.plan import load_plan
 from pipeline_lib.orchestration.runtime.invocations import active_invocations
 from pipeline_lib.training.checkpoints import Checkpoints
+from pipeline_lib.utils.errors import UserError
 
 pytestmark = [
     pytest.mark.slow,
@@ -357,6 +358,69 @@ def test_doctor_checks_collectives_on_the_nodes_of_the_profile(
     monkeypatch.chdir(project.folder)
     monkeypatch.setenv("PROCESSES_PER_TASK", "1")
     assert "2 node" in Doctor(load_plan(project.folder), 0, Path("profiles/site")).collectives()
+
+
+def test_doctor_fails_instead_of_waiting_for_a_job_that_cannot_start(
+    sources: Project, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    project = sources.copy(tmp_path / "project")
+    monkeypatch.chdir(project.folder)
+    with slurm.partition(minutes=5) as name:
+        slurm.site_profile(project, slurm_partition=name)
+        with pytest.raises(UserError, match="PartitionTimeLimit"):
+            Doctor(load_plan(project.folder), 0, Path("profiles/site")).collectives()
+        assert [name] not in slurm.queue("%P")
+
+
+def install_faults(folder: Path, monkeypatch: pytest.MonkeyPatch, **scripts: str) -> None:
+    """Run a shell script before each of these commands. It can call `real`, and fail with `timeout`."""
+    folder.mkdir()
+    for name, script in scripts.items():
+        (folder / name).write_text(
+            f'#!/bin/bash\nreal() {{ {shutil.which(name)} "$@"; }}\n'
+            "timeout() { echo 'error: Socket timed out on send/recv operation' >&2; exit 1; }\n"
+            f'echo >> "$0.calls"; calls=$(wc -l < "$0.calls")\n{script}\nreal "$@"\n'
+        )
+        (folder / name).chmod(0o755)
+    monkeypatch.setenv("PATH", str(folder), prepend=os.pathsep)
+
+
+def test_a_busy_controller_costs_no_retry_and_no_job_is_submitted_twice(
+    sources: Project, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    project = sources.copy(tmp_path / "project")
+    slurm.site_profile(project, retries=0)
+    install_faults(
+        tmp_path / "faults",
+        monkeypatch,
+        sinfo="((calls > 3)) || timeout",
+        # The second request reaches the controller, but its answer is lost.
+        sbatch='((calls == 2)) && real "$@" >/dev/null; ((calls > 2)) || timeout',
+        # The executor's first query fails, and then SLURM forgets the job as soon as it has completed.
+        squeue="""if [[ "$1" == *'%i|%T' ]]; then
+            echo >> "$0.queries"; (($(wc -l < "$0.queries") > 1)) || timeout; real "$@" | grep -v COMPLETED; exit 0
+        fi""",
+    )
+    assert len(slurm.job_ids(slurm.succeed(project, "baseline_demo/manifest").text)) == 1
+    assert (tmp_path / "faults/sbatch.calls").read_text().count("\n") == 2
+
+
+def test_a_full_queue_is_reported_and_an_interrupt_ends_the_wait(
+    sources: Project, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    project = sources.copy(tmp_path / "project")
+    slurm.site_profile(project)
+    install_faults(tmp_path / "faults", monkeypatch, sbatch="echo QOSMaxSubmitJobPerUserLimit >&2; exit 1")
+    options = ("baseline_demo", "--configfile", "small.yaml")
+
+    log = tmp_path / "run.log"
+    command = [sys.executable, "-m", "flowdistill", "run", *options, "--profile", "profiles/site"]
+    with log.open("w") as output, Run(command, cwd=project.folder, stdout=output, stderr=output, text=True) as run:
+        wait_until(lambda: "QOSMaxSubmitJobPerUserLimit" in log.read_text() or run.poll() is not None, 300)
+        status = subprocess.check_output(project.cli("status", *options), cwd=project.folder, text=True)
+        assert re.search("manifests/.*queued.*QOSMaxSubmitJobPerUserLimit", status), log.read_text()
+        run.send_signal(signal.SIGINT)
+        assert run.wait(120) == 128 + signal.SIGINT
 
 
 @contextmanager

@@ -11,12 +11,13 @@ import re
 import shlex
 from collections import Counter
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Literal
+from typing import Any, Literal
 
 from pipeline_lib.orchestration.load_config import of_snakemake
-from pipeline_lib.orchestration.runtime.profiles import ClusterResources, find_profile_file, open_profile
+from pipeline_lib.orchestration.runtime.profiles import ClusterResources, find_profile_file, open_profile, section_words
+from pipeline_lib.utils.cpu import visible_cores
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.suggestions import remember_config
 
@@ -87,6 +88,9 @@ _LIST_OPTIONS = (
 )
 """The spellings of each option that takes a list. If one is repeated, Snakemake keeps only the last list."""
 
+_SECTIONS = ("default_resources", "set_resources", "set_threads")
+"""The sections of a profile that give the jobs their resources."""
+
 
 @dataclass(frozen=True)
 class Flags:
@@ -105,9 +109,12 @@ class Flags:
         is_quiet: Whether ``--quiet`` suppresses progress reports.
         asks_for_details: Whether an option such as ``--printshellcmds`` asks for more of Snakemake's own output.
         is_local: Whether the jobs are known to run on this machine rather than on a cluster.
+        executor: The name of Snakemake's executor.
+        has_slurm_logdir: Whether ``--slurm-logdir`` is given.
         profile: The file of the profile that ``--profile`` names, if it can be found.
-        cores: The number of ``--cores``, or None for all.
+        cores: The number of ``--cores``, or None if it is not given. On one machine, ``all`` is None too.
         resources: The resources that the profiles or the command line give each rule.
+        replaced_settings: The settings of the profiles that each option such as ``--set-resources`` discards.
     """
 
     words: tuple[str, ...] = ()
@@ -122,9 +129,17 @@ class Flags:
     is_quiet: bool = False
     asks_for_details: bool = False
     is_local: bool = False
+    executor: str = "local"
+    has_slurm_logdir: bool = False
     profile: Path | None = None
     cores: int | None = None
     resources: ClusterResources = field(default_factory=ClusterResources, hash=False)
+    replaced_settings: dict[str, list[str]] = field(default_factory=dict, hash=False)
+
+    @property
+    def submits_jobs(self) -> bool:
+        """Whether this process hands its jobs to a scheduler, or would if it were not a dry run."""
+        return self.executor not in ("local", "dryrun", "touch")
 
     @property
     def is_partial(self) -> bool:
@@ -184,7 +199,9 @@ def read_flags(argv: Sequence[str]) -> Flags:
     action = _action(options)
     # `--touch --forceall` is the usual way to touch everything, and recomputes nothing.
     can_force = action != "touch"
-    return Flags(
+    from_profiles, given = _submission_options(separate_words)
+    submission_options = from_profiles | given
+    flags = Flags(
         words=words,
         action=action,
         listed_changes=_listed_changes(options),
@@ -197,19 +214,32 @@ def read_flags(argv: Sequence[str]) -> Flags:
         is_quiet=_is_quiet(options.quiet),
         asks_for_details=not {"-p", "--printshellcmds", "--verbose", "--debug-dag"}.isdisjoint(separate_words),
         is_local=options.executor == "local" and not has_unread_profile,
+        executor=submission_options.get("executor") or "local",
+        has_slurm_logdir=bool(submission_options.get("slurm_logdir")),
         profile=profile_file,
         cores=int(options.cores) if str(options.cores).isdigit() else None,
-        resources=_read_resources(separate_words),
+        resources=ClusterResources.parse(submission_options),
+        replaced_settings=_replaced_settings(from_profiles, given),
     )
+    return replace(flags, cores=visible_cores()) if flags.submits_jobs and options.cores == "all" else flags
 
 
-def _read_resources(words: Sequence[str]) -> ClusterResources:
-    """Read the rules' resources. As in Snakemake, a later profile or the command line replaces a whole option."""
-    parser = argparse.ArgumentParser(add_help=False)
-    parser.add_argument("--profile", action="append")
-    parser.add_argument("--workflow-profile")
-    parser.add_argument("--set-resources", nargs="*", default=argparse.SUPPRESS)
-    parser.add_argument("--default-resources", nargs="*", default=argparse.SUPPRESS)
+def _submission_options(words: Sequence[str]) -> tuple[dict[str, Any], dict[str, Any]]:
+    """Return the options that determine how jobs are submitted, from the profiles and from the command line.
+
+    As in Snakemake, a later profile replaces a whole option of an earlier one.
+    """
+    parser = argparse.ArgumentParser(add_help=False, argument_default=argparse.SUPPRESS)
+    parser.add_argument("--profile", action="append", default=None)
+    parser.add_argument("--workflow-profile", default=None)
+    parser.add_argument("--executor", "-e")
+    parser.add_argument("--slurm-logdir")
+    parser.add_argument("--max-threads", type=int)
+    parser.add_argument("--retries", "--restart-times", "-T", type=int)
+    for section in _SECTIONS:
+        parser.add_argument(_option_name(section), nargs="*")
+    # This is an option of its own, and not an abbreviation of --restart-times.
+    parser.add_argument("--res", nargs="*")
     given, _ = parser.parse_known_args(words)
 
     profiles = given.profile or [os.environ.get("SNAKEMAKE_PROFILE")]
@@ -222,7 +252,36 @@ def _read_resources(words: Sequence[str]) -> ClusterResources:
                 # Parsing it here lets an error name its file.
                 ClusterResources.parse(values)
                 options.update(values)
-    return ClusterResources.parse(options | vars(given))
+    return options, vars(given)
+
+
+def _option_name(section: str) -> str:
+    return f"--{section.replace('_', '-')}"
+
+
+def _replaced_settings(from_profiles: dict[str, Any], given: dict[str, Any]) -> dict[str, list[str]]:
+    """Find the settings that are lost because an option on the command line replaces a whole section of a profile."""
+
+    def key(setting: str) -> str:
+        # `mem` and `mem_mb` are the same resource.
+        return re.sub("_mi?b$", "", setting.partition("=")[0])
+
+    replaced = {}
+    for section in _SECTIONS:
+        if section not in given:
+            continue
+        keys = set(map(key, given[section]))
+        lost = [setting for setting in section_words(from_profiles.get(section)) if key(setting) not in keys]
+        if lost:
+            replaced[_option_name(section)] = lost
+    return replaced
+
+
+def with_profile_settings(words: Sequence[str]) -> list[str]:
+    """Extend options such as ``--set-resources`` by the profile's other settings, which Snakemake would discard."""
+    replaced = _replaced_settings(*_submission_options(_split_short_options(words)))
+    additions = [word for option, settings in replaced.items() for word in (option, *settings)]
+    return combine_list_options([*words, *additions]) if additions else list(words)
 
 
 def _value(options: argparse.Namespace, name: str) -> str | bool | None:
@@ -269,7 +328,7 @@ def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(add_help=False)
     parser.add_argument("--profile", default=os.environ.get("SNAKEMAKE_PROFILE"))
     parser.add_argument("--workflow-profile")
-    parser.add_argument("--cores", "-c", nargs="?")
+    parser.add_argument("--cores", "-c", nargs="?", const="all")
     parser.add_argument("--executor", "-e", default="local")
     parser.add_argument("--dry-run", "--dryrun", "-n", action="store_true")
     parser.add_argument("--until", "-U", nargs="*", default=[])

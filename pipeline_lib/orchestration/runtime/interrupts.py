@@ -81,8 +81,10 @@ def _job_processes() -> list[psutil.Process]:
     processes = []
     for child in psutil.Process().children(recursive=True):
         with suppress(psutil.Error):
-            # Scheduler commands such as scancel must be allowed to finish.
-            if set(PACKAGE_NAMES) & set(child.cmdline()):
+            # Scheduler commands such as scancel must be allowed to finish, but a wrapper could wait for hours.
+            words = child.cmdline()
+            is_wrapper = any(word.endswith("slurm_commands.py") for word in words)
+            if is_wrapper or set(PACKAGE_NAMES) & set(words):
                 processes += [child, *child.children(recursive=True)]
     return processes
 

@@ -27,7 +27,8 @@ from pipeline_lib.artifacts.layout import WEIGHTS, Layout
 from pipeline_lib.artifacts.locks import LockHeldError, artifact_lock
 from pipeline_lib.config.experiments import IMPORTED
 from pipeline_lib.orchestration.reruns import Reruns, describe_changes, new_invocation_id
-from pipeline_lib.orchestration.runtime.slurm import JOB_NAME_FILE, queued_jobs
+from pipeline_lib.orchestration.runtime.slurm import queued_jobs
+from pipeline_lib.orchestration.runtime.slurm_commands import read_submissions
 from pipeline_lib.utils.errors import UserError, first_few
 from pipeline_lib.utils.platforms import user_name
 
@@ -84,7 +85,7 @@ class InvocationRecord:
 class ActiveInvocation:
     """An invocation whose main process is alive, or whose jobs have outlived that process.
 
-    ``unchecked_jobs_file`` is the file with the name of the invocation's SLURM jobs, if their state could not be
+    ``unchecked_jobs_file`` is the file that lists the invocation's SLURM jobs, if their state could not be
     queried.
     """
 
@@ -147,6 +148,11 @@ def workflow_record(reruns: Reruns) -> InvocationRecord:
     return InvocationRecord(reruns.invocation_id, uses, settings, planned + reruns.downloads, overwrites)
 
 
+def submissions_file(layout: Layout, invocation_id: str) -> Path:
+    """Return the file that lists the SLURM jobs of an invocation."""
+    return layout.active_invocations() / f"{invocation_id}.slurm"
+
+
 def _read_records(layout: Layout) -> Iterator[tuple[Path, InvocationRecord, float]]:
     """Yield the path, the record and the seconds since the last heartbeat of each invocation."""
     for path in sorted(layout.active_invocations().glob("*.json")):
@@ -168,21 +174,19 @@ def latest_workflow(layout: Layout) -> InvocationRecord | None:
 def active_invocations(layout: Layout) -> list[ActiveInvocation]:
     """List the invocations that are using an output root, and forget the SLURM jobs of those that have ended."""
     invocations = []
-    for path, record, heartbeat_age in _read_records(layout):
+    for _, record, heartbeat_age in _read_records(layout):
         if _is_alive(record, heartbeat_age):
             invocations.append(ActiveInvocation(_without_finished_jobs(layout, record)))
             continue
 
-        jobs_file = path.with_suffix(".slurm")
-        slurm_jobs: list[str] | None = []
-        with suppress(FileNotFoundError):
-            job_name = jobs_file.read_text(encoding="utf-8").strip()
-            slurm_jobs = queued_jobs(job_name) if job_name else []
-            if job_name and slurm_jobs == []:
-                # Otherwise a later failure of `squeue` would bring the invocation back to life. If it was only
-                # suspended, the `sbatch` wrapper writes the file again.
-                with suppress(OSError):
-                    jobs_file.unlink()
+        jobs_file = submissions_file(layout, record.invocation_id)
+        submissions = read_submissions(jobs_file)
+        slurm_jobs = queued_jobs(submissions[0].job_name) if submissions else []
+        if submissions and slurm_jobs == []:
+            # Otherwise a later failure of `squeue` would bring the invocation back to life. If it was only
+            # suspended, the `sbatch` wrapper writes the file again.
+            with suppress(OSError):
+                jobs_file.unlink()
         pids = _job_pids(record)
         # A busy SLURM controller often times out. Only an invocation that ended normally has canceled its jobs.
         if slurm_jobs is None and not record.has_ended:
@@ -218,7 +222,6 @@ def registered(layout: Layout, record: InvocationRecord) -> Iterator[None]:
         check_conflicts(record, others)
         _remove_ended_invocations(layout, others)
         write_json(path, record.to_json())
-    os.environ[JOB_NAME_FILE] = str(path.with_suffix(".slurm"))
     has_ended = threading.Event()
 
     def send_heartbeats() -> None:
@@ -233,7 +236,6 @@ def registered(layout: Layout, record: InvocationRecord) -> Iterator[None]:
     finally:
         has_ended.set()
         heartbeat.join()
-        os.environ.pop(JOB_NAME_FILE, None)
         # The record stays, because canceled jobs may still be saving their checkpoints.
         with suppress(OSError, UserError):
             write_json(path, replace(record, has_ended=True).to_json())
@@ -354,5 +356,5 @@ def _remove_ended_invocations(layout: Layout, active: Iterable[ActiveInvocation]
             is_old = time.time() - path.stat().st_mtime > 30 * 24 * 3600
             if path.stem not in active_ids and (is_old or json.loads(path.read_bytes()).get("has_ended")):
                 shutil.rmtree(layout.snapshots() / f"run-{path.stem}", ignore_errors=True)
-                path.with_suffix(".slurm").unlink(missing_ok=True)
+                submissions_file(layout, path.stem).unlink(missing_ok=True)
                 path.unlink()

@@ -20,6 +20,7 @@ from pipeline_lib.artifacts.progress import log_to_stderr
 from pipeline_lib.config.distillations import PREFIX
 from pipeline_lib.config.merge import read_yaml
 from pipeline_lib.config.relative_paths import RELATIVE_PATHS, with_absolute_paths
+from pipeline_lib.orchestration.checks.cluster import check_requests, describe_requests
 from pipeline_lib.orchestration.checks.preflight import Preflight
 from pipeline_lib.orchestration.code_edits import CodeEdits, find_code_edits
 from pipeline_lib.orchestration.distill_summary import describe_cost, describe_distillation, pending_distillations
@@ -37,9 +38,10 @@ from pipeline_lib.orchestration.runtime.flags import (
     remember_config_options,
 )
 from pipeline_lib.orchestration.runtime.interrupts import INTERRUPTED, WATCHER, interrupt_after
-from pipeline_lib.orchestration.runtime.invocations import registered, workflow_record
+from pipeline_lib.orchestration.runtime.invocations import registered, submissions_file, workflow_record
 from pipeline_lib.orchestration.runtime.monitor import monitored, publish_plan
-from pipeline_lib.orchestration.runtime.process import prepare_process, supervise_jobs
+from pipeline_lib.orchestration.runtime.process import log_message, prepare_process, supervise_jobs
+from pipeline_lib.orchestration.runtime.slurm import prepare_slurm
 from pipeline_lib.orchestration.runtime.snapshot import code_folder, load_snapshot_plan, take_snapshot
 from pipeline_lib.utils.caches import PACKAGE, SNAPSHOT, linked_package
 from pipeline_lib.utils.errors import UserError, machine_fault
@@ -49,16 +51,6 @@ from pipeline_lib.utils.platforms import require_posix
 _CODE = "FLOWDISTILL_CODE"
 """The environment variable from which the Snakefile of a cluster job learns where the snapshot's code is."""
 _HAS_FAILED = threading.Event()
-
-
-def log_message(message: str) -> None:
-    """Print a message for the user, on the stream that they are watching."""
-    if PREVIEW_FILE in os.environ:
-        with open(os.environ[PREVIEW_FILE], "a", encoding="utf-8", errors="backslashreplace") as file:
-            print(message, file=file)
-        return
-    # `flowdistill run` shows only standard output. Plain Snakemake reserves standard output for graphs and tables.
-    print(message, file=sys.stdout if WATCHER in os.environ else sys.stderr, flush=True)
 
 
 @contextmanager
@@ -178,7 +170,10 @@ class Invocation:
         if self.flags.action == "touch":
             return
         self._outcome = ""
-        supervise_jobs()
+        layout = self.plan.layout
+        supervise_jobs(self.flags, submissions_file(layout, self.reruns.invocation_id), layout.slurm_logs())
+        if self.flags.submits_jobs:
+            check_requests(self.reruns, log_message)
         self._preflight.check()
         edits = find_code_edits(self.reruns)
         if self._needs_confirmation(edits):
@@ -293,7 +288,8 @@ class Invocation:
         """Format what would run and why, and what finished work that would cost."""
         checkpoint_warnings = filter(None, map(self.reruns.checkpoint_warning, self.reruns.planned_jobs()))
         describe = result_options.preview if PREVIEW_FILE in os.environ else result_options.dry_run_table
-        paragraphs = [describe(self.reruns), "\n".join(checkpoint_warnings)]
+        requests = describe_requests(self.reruns) if self.flags.submits_jobs else ""
+        paragraphs = [describe(self.reruns), requests, "\n".join(checkpoint_warnings)]
         edits = find_code_edits(self.reruns)
         if self._needs_confirmation(edits):
             paragraphs.append(f"warning: {self._question(edits)}")
@@ -417,6 +413,7 @@ class Invocation:
         os.environ[SNAPSHOT] = str(snapshot)
         os.environ[_CODE] = str(code)
         self._use_library(code / PACKAGE.name)
+        prepare_slurm(library=code / PACKAGE.name)
 
         # `flowdistill run` monitors the jobs itself.
         if WATCHER not in os.environ:

@@ -1,12 +1,31 @@
-"""Set up a Snakemake process. The main workflow shares these two steps with the small ones in ``rules/``."""
+"""Set up a Snakemake process. The main workflow shares these steps with the small ones in ``rules/``."""
 
+import atexit
 import os
 import signal
 import sys
 from pathlib import Path
 
-from pipeline_lib.orchestration.runtime.interrupts import end_jobs_on_interrupt, interrupt_with_watcher
-from pipeline_lib.orchestration.runtime.slurm import prepare_slurm
+from pipeline_lib.orchestration.runtime.flags import PREVIEW_FILE, Flags
+from pipeline_lib.orchestration.runtime.interrupts import (
+    INTERRUPTED,
+    WATCHER,
+    end_jobs_on_interrupt,
+    interrupt_with_watcher,
+)
+from pipeline_lib.orchestration.runtime.slurm import cancel_jobs, prepare_slurm
+from pipeline_lib.orchestration.runtime.slurm_commands import LOG_FOLDER, SUBMISSIONS_FILE, read_submissions
+from pipeline_lib.orchestration.runtime.slurm_queue import QueueWatcher
+
+
+def log_message(message: str) -> None:
+    """Print a message for the user, on the stream that they are watching."""
+    if PREVIEW_FILE in os.environ:
+        with open(os.environ[PREVIEW_FILE], "a", encoding="utf-8", errors="backslashreplace") as file:
+            print(message, file=file)
+        return
+    # `flowdistill run` shows only standard output. Plain Snakemake reserves standard output for graphs and tables.
+    print(message, file=sys.stdout if WATCHER in os.environ else sys.stderr, flush=True)
 
 
 def prepare_process(launchers: Path | None = None, local_disk: str | None = None) -> None:
@@ -28,8 +47,35 @@ def prepare_process(launchers: Path | None = None, local_disk: str | None = None
     prepare_slurm(local_disk)
 
 
-def supervise_jobs() -> None:
-    """Make the jobs stop together with Snakemake, or with the command that started it. Call this in ``onstart``."""
+def supervise_jobs(flags: Flags, submissions: Path, logs: Path) -> None:
+    """Make the jobs stop together with Snakemake, and report why SLURM keeps them waiting. Call this in ``onstart``.
+
+    Args:
+        flags: Snakemake's options.
+        submissions: The file in which to record the SLURM jobs.
+        logs: The folder for SLURM's own logs, unless the user has named one.
+    """
     prepare_slurm()
     end_jobs_on_interrupt()
     interrupt_with_watcher()
+    if flags.executor != "slurm":
+        return
+
+    submissions = submissions.absolute()
+    submissions.unlink(missing_ok=True)
+    os.environ[SUBMISSIONS_FILE] = str(submissions)
+    if not flags.has_slurm_logdir:
+        os.environ[LOG_FOLDER] = str(logs.absolute())
+
+    watcher = QueueWatcher(submissions, log_message)
+    watcher.start()
+
+    @atexit.register
+    def finish() -> None:
+        jobs = read_submissions(submissions)
+        if jobs and INTERRUPTED.is_set():
+            # The executor does not cancel the jobs that it is just submitting or asking about.
+            cancel_jobs(jobs[0].job_name)
+        elif any(job.is_refused for job in jobs):
+            # A refused job uses up its retries, and can end the run, before the watcher's next report.
+            watcher.report()

@@ -1,4 +1,4 @@
-"""Read Snakemake profiles, for the options of an invocation and the GPUs that its jobs may have."""
+"""Read Snakemake profiles, for the options of an invocation and the resources that its jobs request."""
 
 import base64
 import math
@@ -8,7 +8,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, Self
+from typing import Any, NamedTuple, Self
 
 import yaml
 
@@ -48,16 +48,30 @@ GPU_RESOURCES = ("gres", "gpu", "nodes", "tasks", "tasks_per_gpu", "mpi")
 """The resources of the SLURM executor that follow from a placement."""
 
 
+class JobRequest(NamedTuple):
+    """What one attempt of a job requests per node. A value that only Snakemake can evaluate is left as its text."""
+
+    partition: str
+    nodes: int | str
+    gpus: int | str
+    cores: int | str
+    memory_mb: int | str
+    minutes: int | str
+
+
 @dataclass(frozen=True)
 class ClusterResources:
-    """The values of ``default-resources`` and ``set-resources``.
+    """The values of ``default-resources``, ``set-resources``, ``set-threads``, ``max-threads`` and ``retries``.
 
-    A training rule can have three resources that Snakemake ignores: ``max_gres`` and ``max_nodes`` are upper
-    limits for ``gres`` and ``nodes``, and ``threads_per_gpu`` determines its threads.
+    A rule that can use GPUs has resources that Snakemake ignores. ``max_gres`` and ``max_nodes`` are upper limits
+    for ``gres`` and ``nodes``, and ``threads_per_gpu`` determines the threads of a training.
     """
 
     defaults: Mapping[str, Any] = field(default_factory=dict)
     rules: Mapping[str, Mapping[str, Any]] = field(default_factory=dict)
+    set_threads: Mapping[str, Any] = field(default_factory=dict)
+    max_threads: int | None = None
+    retries: int = 0
 
     @classmethod
     def parse(cls, options: Mapping[str, Any]) -> Self:
@@ -66,7 +80,13 @@ class ClusterResources:
         for key, value in _assignments(options.get("set_resources")).items():
             rule, _, name = key.partition(":")
             rules.setdefault(rule, {}).update({name: value} if name else value)
-        resources = cls(_assignments(options.get("default_resources")), rules)
+        resources = cls(
+            defaults=_assignments(options.get("default_resources")),
+            rules=rules,
+            set_threads=_assignments(options.get("set_threads")),
+            max_threads=int(options.get("max_threads") or 0) or None,
+            retries=int(options.get("retries") or 0),
+        )
 
         for rule in rules:
             values = resources.of(rule)
@@ -128,6 +148,64 @@ class ClusterResources:
     def threads(self, rule: str, placement: Placement) -> int:
         """Return a job's cores per node according to ``threads_per_gpu``, or 0 if that is not set."""
         return int(self.of(rule).get("threads_per_gpu", 0)) * placement.gpus_per_node
+
+    def cores(self, rule: str, threads: int) -> int:
+        """Return the threads of a job whose rule states ``threads``, after ``set-threads`` and ``max-threads``."""
+        value = _evaluate(self.set_threads.get(rule, threads), attempt=1)
+        if isinstance(value, int):
+            threads = value
+        return min(threads, self.max_threads or threads)
+
+    def evaluate(self, rule: str, placement: Placement | None, threads: int, attempt: int) -> JobRequest:
+        """Return what the SLURM executor requests for a job with this placement, which is None on the CPU."""
+        expressions = self.request(rule, placement)
+        values = {name: _evaluate(value, threads=threads, attempt=attempt) for name, value in expressions.items()}
+
+        nodes = values.get("nodes", 1)
+        gpus = values.get("gpu", 1 if "gpu_model" in values else _count_gpus(values.get("gres")))
+        if "gpu" in values and isinstance(gpus, int) and isinstance(nodes, int):
+            gpus = math.ceil(gpus / max(1, nodes))
+        return JobRequest(
+            partition=str(values.get("slurm_partition", "")),
+            nodes=nodes,
+            gpus=gpus,
+            cores=values.get("cpus_per_task", threads),
+            memory_mb=values.get("mem", values.get("mem_mb", "default")),
+            minutes=values.get("runtime", "default"),
+        )
+
+
+def _evaluate(value: Any, **variables: int) -> Any:
+    """Evaluate a resource as Snakemake does, for which it is a Python expression or else plain text."""
+    if not isinstance(value, str):
+        return value
+    text = os.path.expandvars(value)
+    try:
+        result = eval(text, variables)
+    except Exception:
+        # Only Snakemake knows the other variables, such as `input`.
+        return text
+    # The name of a partition can also be that of a built-in function, such as `all`.
+    return round(result) if isinstance(result, int | float) else text
+
+
+def section_words(section: Mapping[str, Any] | list[str] | None) -> list[str]:
+    """Convert a section of a profile to the values of its option on the command line.
+
+    Examples:
+        >>> section_words({"distill": {"runtime": 60, "slurm_account": "123"}})
+        ['distill:runtime=60', "distill:slurm_account='123'"]
+    """
+    if not isinstance(section, Mapping):
+        return list(section or ())
+    words = []
+    for key, value in section.items():
+        if isinstance(value, Mapping):
+            words += [f"{key}:{word}" for word in section_words(value)]
+        else:
+            is_quoted_number = isinstance(value, str) and value.isdecimal()
+            words.append(f"{key}={value!r}" if is_quoted_number else f"{key}={value}")
+    return words
 
 
 def _assignments(option: Mapping[str, Any] | list[str] | None) -> dict[str, Any]:

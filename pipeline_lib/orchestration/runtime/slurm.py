@@ -1,37 +1,57 @@
-"""Work around two limitations of Snakemake's SLURM executor, using only environment variables and ``PATH``.
+"""Set up Snakemake's SLURM executor, and ask SLURM about jobs and partitions.
 
-- The executor removes nearly all ``SLURM_*`` variables before it calls ``srun``. Jobs then cannot find a ``slurm.conf``
-  that is named by ``SLURM_CONF``, or their local disk in ``SLURM_TMPDIR``.
-- The executor waits forever for a preempted job, even on a partition that cancels such jobs instead of requeuing them.
-
-The executor has no settings for either problem, so the scripts in ``slurm_wrappers/`` wrap SLURM's commands.
+The executor has no settings for what ``slurm_commands`` adds to it, so the scripts in ``slurm_wrappers/`` take the
+place of SLURM's commands on ``PATH``.
 """
 
+import math
 import os
 import re
 import shutil
 import subprocess
 from pathlib import Path
+from typing import NamedTuple
 
-JOB_NAME_FILE = "FLOWDISTILL_JOB_NAME_FILE"
-"""The environment variable that names the file in which the ``sbatch`` wrapper records an invocation's job name."""
-
-_WRAPPERS = Path(__file__).absolute().with_name("slurm_wrappers")
+from pipeline_lib.orchestration.runtime.slurm_commands import WRAPPERS_FOLDER
+from pipeline_lib.utils.caches import PACKAGE
 
 
-def prepare_slurm(local_disk: str | None = None) -> None:
+class QueueEntry(NamedTuple):
+    """A job's state in SLURM, such as ``PENDING``, and the reason for that state, such as ``Priority``."""
+
+    state: str
+    reason: str
+
+
+class NodeType(NamedTuple):
+    """The size of some of a partition's nodes, and the partition's time limit."""
+
+    partition: str
+    is_default: bool
+    minutes: float
+    cores: int
+    memory_mb: int
+    gpus: int
+
+
+def prepare_slurm(local_disk: str | None = None, library: Path = PACKAGE) -> None:
     """Put the wrappers on ``PATH``, and back up or restore the variables that the executor removes.
+
+    The executor removes nearly all ``SLURM_*`` variables before it calls ``srun``. Jobs then could not find a
+    ``slurm.conf`` that is named by ``SLURM_CONF``, or their local disk in ``SLURM_TMPDIR``.
 
     Call this at the top of a Snakefile, which a compute node reads both before and after ``srun``. Call it again in
     ``onstart``, because the executor also clears the variables if Snakemake itself runs inside a SLURM job.
 
     Args:
         local_disk: The value of ``hardware.local_disk``. SLURM variables that it mentions are preserved too.
+        library: The copy of this package whose wrappers to use.
     """
     if shutil.which("srun") is None:
         return
-    if os.get_exec_path()[0] != str(_WRAPPERS):
-        os.environ["PATH"] = os.pathsep.join([str(_WRAPPERS), *os.get_exec_path()])
+    wrappers = str(library.absolute() / "orchestration" / "runtime" / WRAPPERS_FOLDER)
+    if os.get_exec_path()[0] != wrappers:
+        os.environ["PATH"] = os.pathsep.join([wrappers, *os.get_exec_path()])
 
     for name in ("SLURM_CONF", "SLURM_CONF_SERVER", *re.findall(r"SLURM_\w+", local_disk or "")):
         backup = f"FLOWDISTILL_{name}"
@@ -40,24 +60,55 @@ def prepare_slurm(local_disk: str | None = None) -> None:
             os.environ[name] = os.environ[backup] = value
 
 
+def _ask(*command: str, timeout: float) -> str | None:
+    """Return the output of one of SLURM's commands, or None if it is missing, fails or is slow to answer."""
+    try:
+        return subprocess.run(command, capture_output=True, text=True, timeout=timeout, check=True).stdout
+    except (OSError, subprocess.SubprocessError):
+        return None
+
+
 def queued_jobs(job_name: str) -> list[str] | None:
     """Return the IDs of the pending and running jobs with this name, or None if SLURM cannot be reached."""
     states = "PENDING,CONFIGURING,RUNNING,SUSPENDED"
-    command = ["squeue", "--noheader", f"--name={job_name}", f"--states={states}", "--format=%i"]
-    try:
-        return subprocess.run(command, capture_output=True, text=True, timeout=60, check=True).stdout.split()
-    except (OSError, subprocess.SubprocessError):
-        return None
+    text = _ask("squeue", "--noheader", f"--name={job_name}", f"--states={states}", "--format=%i", timeout=60)
+    return None if text is None else text.split()
 
 
-def job_states(user: str) -> dict[str, str] | None:
-    """Map the ID of each of a user's jobs to its state, such as ``TIMEOUT``. Return None if SLURM is slow to answer.
+def cancel_jobs(job_name: str) -> None:
+    """Cancel all jobs with this name, if SLURM can be reached."""
+    _ask("scancel", f"--name={job_name}", timeout=60)
+
+
+def user_jobs(user: str, timeout: float = 3) -> dict[str, QueueEntry] | None:
+    """Return a user's jobs by their ID, or None if SLURM does not answer within ``timeout`` seconds.
 
     SLURM lists a job for a few minutes after its end.
     """
-    command = ["squeue", "--noheader", f"--user={user}", "--states=all", "--format=%A %T"]
-    try:
-        text = subprocess.run(command, capture_output=True, text=True, timeout=3, check=True).stdout
-    except (OSError, subprocess.SubprocessError):
+    text = _ask("squeue", "--noheader", f"--user={user}", "--states=all", "--format=%A %T %r", timeout=timeout)
+    if text is None:
         return None
-    return dict(re.findall(r"^(\d+) (\w+)", text, re.MULTILINE))
+    rows = re.findall(r"^(\d+) (\w+) ?(.*)", text, re.MULTILINE)
+    return {job_id: QueueEntry(state, reason) for job_id, state, reason in rows}
+
+
+def node_types() -> list[NodeType]:
+    """List the kinds of nodes in each partition. The list is empty if SLURM cannot be reached."""
+    text = _ask("sinfo", "--noheader", "--all", "--exact", "--format=%P|%l|%c|%m|%G", timeout=10)
+    rows = re.findall(r"^([^|*\n]+)(\*?)\|(.+)\|(\d+)\|(\d+)\|(.*)", text or "", re.MULTILINE)
+
+    nodes = []
+    for partition, star, time_limit, cores, memory_mb, gres in rows:
+        # A node lists each type of GPU with its sockets, as in `gpu:a100:4(S:0-1),gpu:4090:2(S:0)`.
+        gpus = sum(map(int, re.findall(r"(?:^|,)gpu(?::[\w.-]+)*:(\d+)(?=[(,]|$)", gres)))
+        nodes.append(NodeType(partition, bool(star), _minutes(time_limit), int(cores), int(memory_mb), gpus))
+    return nodes
+
+
+def _minutes(time_limit: str) -> float:
+    """Convert ``[[DAYS-]HOURS:]MINUTES:SECONDS`` to minutes. Anything else, such as ``infinite``, is no limit."""
+    match = re.fullmatch(r"(?:(?:(\d+)-)?(\d+):)?(\d+):\d+", time_limit)
+    if match is None:
+        return math.inf
+    days, hours, minutes = (int(group or 0) for group in match.groups())
+    return (24 * days + hours) * 60 + minutes

@@ -124,6 +124,9 @@ def test_imported_weights_are_not_replaced_while_a_run_uses_them(
     assert f"kill -INT {os.getpid()}" in capsys.readouterr().err
 
 
+SUBMISSION = json.dumps({"comment": "rule_manifest", "job_name": "job-name", "targets": []})
+
+
 @pytest.mark.parametrize("has_ended", [False, True])
 def test_jobs_of_a_crashed_run_count_as_alive_while_slurm_is_unreachable(has_ended, tmp_path, monkeypatch) -> None:
     layout = Layout(tmp_path)
@@ -131,7 +134,7 @@ def test_jobs_of_a_crashed_run_count_as_alive_while_slurm_is_unreachable(has_end
     record = InvocationRecord("crashed", {}, {}, [], [], started=0.0, has_ended=has_ended)
     (layout.active_invocations() / "crashed.json").write_text(json.dumps(record.to_json()))
     jobs_file = layout.active_invocations() / "crashed.slurm"
-    jobs_file.write_text("job-name")
+    jobs_file.write_text(SUBMISSION)
     monkeypatch.setenv("PATH", str(tmp_path))
 
     invocations = active_invocations(layout)
@@ -147,7 +150,7 @@ def test_a_run_that_was_confirmed_dead_stays_dead_when_slurm_is_unreachable(tmp_
     layout.active_invocations().mkdir(parents=True)
     record = InvocationRecord("crashed", {}, {}, [], [], started=0.0)
     (layout.active_invocations() / "crashed.json").write_text(json.dumps(record.to_json()))
-    (layout.active_invocations() / "crashed.slurm").write_text("job-name")
+    (layout.active_invocations() / "crashed.slurm").write_text(SUBMISSION)
     monkeypatch.setenv("PATH", str(tmp_path))
 
     squeue = tmp_path / "squeue"
