@@ -83,7 +83,7 @@ def fit(
             are brief.
         reset: The names of stored options to return to their defaults.
         force: Allow a run that has a model to switch to different labels.
-        dry_run: Only read the labels and check the videos. An existing run is left unchanged.
+        dry_run: Only read the labels and check the videos. A run that has a model is left unchanged.
         cores: The number of CPU cores to use. The default is all of them.
         verbose: Print the labels, the data checks and the results, instead of logging them and issuing warnings.
 

@@ -35,6 +35,9 @@ def make_spec(run: Path, options: FitOptions, labels: Labels, num_cores: int) ->
         labels: The labeled videos.
         num_cores: The number of processes that probe videos.
     """
+    if labels.dataset.probe == "none":
+        raise UserError("config.yaml: dataset.probe cannot be `none`, since videos are identified by their content.")
+
     layout = RunLayout(run.resolve())
     # At 270 pixels, the tightest zoom still matches the resolution of the motion encoder. Backbones need more.
     short_side = options.short_side or (270 if labels.recordings else 360)

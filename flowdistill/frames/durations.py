@@ -46,11 +46,6 @@ def probe_durations(files: Sequence[str]) -> dict[str, Probe]:
     return {file: probes[file] for file in files}
 
 
-def probe_duration(file: str) -> Probe:
-    """Apply ``probe_durations`` to a single video."""
-    return probe_durations([file])[file]
-
-
 def is_damaged(file: str) -> bool:
     """Decode a whole video, and return whether the manifest would find it truncated or damaged."""
     return bool(_probe([file], decode=True)[file].problem)

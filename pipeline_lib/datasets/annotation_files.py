@@ -143,9 +143,9 @@ class CsvRow(dict[str, str]):
         """Return the error for a problem of this row."""
         return UserError(f"{self.origin}: {problem}")
 
-    def number(self, column: str, text: str = "") -> float:
-        """Parse a cell, or the part ``text`` of it, as a finite number. Raise ``UserError`` if it is none."""
-        text = text or self.get(column, "")
+    def number(self, column: str) -> float:
+        """Parse a cell as a finite number. Raise ``UserError`` if it is none."""
+        text = self.get(column, "")
         try:
             return finite(text)
         except ValueError:

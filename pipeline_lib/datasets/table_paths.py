@@ -20,13 +20,13 @@ def path_parts(name: str) -> list[str]:
     return [part for part in path.parts if part not in (path.anchor, "..")]
 
 
-def path_tails(name: str) -> Iterator[str]:
+def _path_tails(name: str) -> Iterator[str]:
     """Yield a path without none, one, two and so on of its leading folders."""
     parts = path_parts(name)
     return ("/".join(parts[first:]) for first in range(len(parts)))
 
 
-def is_from_elsewhere(name: str) -> bool:
+def _is_from_elsewhere(name: str) -> bool:
     """Return whether a path is absolute and leads nowhere, as after a project has been copied to another computer."""
     return not is_remote(name) and bool(PureWindowsPath(name).anchor) and not Path(name).exists()
 
@@ -60,9 +60,9 @@ class TableIndex(FileIndex):
 
     def relocated(self, name: str) -> str | None:
         """Find a path beside its table or in the first root by dropping its leading folders, if those have moved."""
-        if not self.roots or name in self._paths or not is_from_elsewhere(name):
+        if not self.roots or name in self._paths or not _is_from_elsewhere(name):
             return None
-        for folder, tail in itertools.product([*self.bases, self.roots[0]], path_tails(name)):
+        for folder, tail in itertools.product([*self.bases, self.roots[0]], _path_tails(name)):
             path = f"{folder.removesuffix('/')}/{tail}"
             # Roots may overlap.
             files = {file for file in self.ending_in([PurePosixPath(tail).name]) if path in _spellings(file)}

@@ -68,14 +68,9 @@ def _render(figure: Figure, file_format: str, **options: Any) -> bytes:
 
 
 @mpl.rc_context(FILE_STYLE)
-def figure_bytes(figure: Figure, suffix: str, dpi: int = DPI) -> bytes:
-    """Return the contents of a ``.png`` or ``.svg`` file that shows a figure."""
-    return _render(figure, suffix.lower().removeprefix("."), dpi=dpi)
-
-
 def save_figure(path: Path, figure: Figure) -> None:
     """Write a figure atomically as PNG or SVG, depending on the suffix."""
-    write_bytes(path, figure_bytes(figure, path.suffix))
+    write_bytes(path, _render(figure, path.suffix.lower().removeprefix("."), dpi=DPI))
 
 
 INK = "#010203"

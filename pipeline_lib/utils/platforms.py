@@ -469,8 +469,3 @@ def find_webcam(index: int, list_cameras: Callable[[str], list[str]]) -> Webcam:
             raise FileNotFoundError(errno.ENOENT, f"Windows reports {len(names)} cameras")
         return Webcam(f"video={names[index]}", "dshow", {})
     return Webcam(f"/dev/video{index}", "v4l2", {})
-
-
-def has_desktop() -> bool:
-    """Return whether a graphical browser can be opened. Otherwise Python would start a text browser in the terminal."""
-    return sys.platform in ("darwin", "win32") or bool(os.environ.keys() & {"DISPLAY", "WAYLAND_DISPLAY", "BROWSER"})

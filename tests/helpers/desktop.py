@@ -7,7 +7,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
@@ -16,7 +16,6 @@ import pytest
 
 from flowdistill.runs.layout import RunLayout
 from pipeline_lib.utils.platforms import IS_WINDOWS
-from pipeline_lib.utils.process_tree import stop_process_tree
 
 only_on_windows = pytest.mark.skipif(not IS_WINDOWS, reason="runs on Windows; see `make test-windows`")
 
@@ -29,6 +28,14 @@ assert kernel32.AttachConsole(int(sys.argv[1]))
 kernel32.SetConsoleCtrlHandler(None, True)
 assert kernel32.GenerateConsoleCtrlEvent(0, 0)
 """
+
+
+def _kill_with_descendants(process: subprocess.Popen[str]) -> None:
+    if process.poll() is None:
+        parent = psutil.Process(process.pid)
+        for member in [parent, *parent.children(recursive=True)]:
+            with suppress(psutil.NoSuchProcess):
+                member.kill()
 
 
 @contextmanager
@@ -46,7 +53,7 @@ def in_terminal(command: Sequence[str | Path], folder: Path) -> Iterator[subproc
         try:
             yield process
         finally:
-            stop_process_tree(process)
+            _kill_with_descendants(process)
 
 
 def press_ctrl_c(process: subprocess.Popen[str]) -> None:

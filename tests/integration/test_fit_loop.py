@@ -60,7 +60,7 @@ def test_motion_alone_distinguishes_rising_from_falling(fitted: Path) -> None:
     assert list(held_out["prediction"]) == list(held_out["label"])
     probabilities = held_out[[f"probability_{name}" for name in CLASSES]].to_numpy()
     assert list(np.take(CLASSES, probabilities.argmax(axis=1))) == list(held_out["label"])
-    assert "flowdistill export &#x27;my run&#x27;" in (fitted / "my run/report.html").read_text()
+    assert "flowdistill export &#39;my run&#39;" in (fitted / "my run/report.html").read_text()
 
 
 def test_noise_is_unfamiliar_but_a_training_clip_is_not(fitted: Path) -> None:

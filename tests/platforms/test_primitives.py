@@ -20,7 +20,6 @@ from pipeline_lib.artifacts.locks import LockHeldError, artifact_lock
 from pipeline_lib.datasets.matching import FileIndex
 from pipeline_lib.utils import platforms
 from pipeline_lib.utils.errors import FileInUseError, UserError
-from pipeline_lib.utils.process_tree import stop_process_tree
 from pipeline_lib.video import decode
 from pipeline_lib.video.content import file_identity
 from pipeline_lib.video.probe_pool import TIMED_OUT, probe_each
@@ -50,12 +49,11 @@ def test_a_lock_excludes_other_processes_until_its_holder_dies(tmp_path: Path) -
             pass
 
 
-@pytest.mark.parametrize("stop", [stop_process_tree, press_ctrl_c])
-def test_stopping_a_command_stops_its_descendants(tmp_path: Path, stop) -> None:
+def test_ctrl_c_stops_the_descendants_of_a_command(tmp_path: Path) -> None:
     start_child = "import subprocess, sys; subprocess.run([sys.executable, '-c', sys.argv[1]])"
     with in_terminal([sys.executable, "-c", start_child, HOLD_LOCK], tmp_path) as parent:
         child = psutil.Process(int(parent.stdout.readline()))
-        stop(parent)
+        press_ctrl_c(parent)
         wait_until(lambda: has_exited(child), 30)
 
 

@@ -118,6 +118,11 @@ def test_config_edits_are_kept_and_a_misspelled_key_is_reported() -> None:
     assert configure().frame_format.short_side == 48
     assert config.read_text() == edited
 
+    # Without a probe, all clips would share one entry of the feature cache.
+    config.write_text(edited + "dataset: {probe: none}\n")
+    with pytest.raises(UserError, match="probe"):
+        configure()
+
     config.write_text(edited + "fold: 2\n")
     with pytest.raises(UserError, match=r"config\.yaml.*folds"):
         configure()

@@ -15,7 +15,7 @@ def test_a_stored_probe_is_reused_until_the_video_changes(tmp_path: Path, monkey
 
     def seconds_in_new_process() -> float | None:
         durations._probe_cache.cache_clear()
-        return durations.probe_duration(str(video)).seconds
+        return durations.probe_durations([str(video)])[str(video)].seconds
 
     record(video, clock_frames(20))
     assert seconds_in_new_process() == 2
