@@ -92,10 +92,10 @@ class TrainEncoder(TrainModule):
         super().__init__(network)
         self.codebook_clips = codebook_clips
 
-    @torch.no_grad()
     def current_weights(self) -> None:
         """Return None, because the encoder has no codebooks before its training ends."""
 
+    @torch.no_grad()
     def finished(self) -> nn.Module:
         """Fit the codebooks on new synthetic videos, because the training's clips have too few pairs for blocks."""
         features = motion_features_of(self.network.cpu().eval())
