@@ -8,10 +8,10 @@ from pathlib import Path
 from typing import NamedTuple
 
 import cv2
-import matplotlib as mpl
 import numpy as np
-from PIL import Image, ImageDraw, ImageFont
+from PIL import Image, ImageDraw
 
+from flowdistill.inference.captions import caption_font, warn_of_unreadable
 from flowdistill.inference.prediction import top_classes
 from flowdistill.inference.predictor import Predictor
 from pipeline_lib.artifacts.atomic import atomic_path
@@ -161,7 +161,6 @@ def draw_boxes(frame: np.ndarray, detections: Detections, classes: Sequence[str]
     width, height = image.size
     draw = ImageDraw.Draw(image)
     font_size = max(12, round(min(height, width) / 34))
-    font = ImageFont.truetype(Path(mpl.get_data_path(), "fonts", "ttf", "DejaVuSans.ttf"), font_size)
 
     boxes = np.rint(detections.boxes * [width, height, width, height]).astype(int).tolist()
     for i, (x1, y1, x2, y2) in enumerate(boxes):
@@ -172,6 +171,7 @@ def draw_boxes(frame: np.ndarray, detections: Detections, classes: Sequence[str]
     for i, (x1, y1, _, _) in enumerate(boxes):
         ranked = top_classes(classes, detections.probabilities[i], k)
         text = "\n".join(f"{name} {probability:.0%}" for name, probability in ranked)
+        font = caption_font("".join(name for name, _ in ranked), font_size)
         _, _, text_width, text_height = draw.textbbox((8, 4), text, font)
         left = max(min(x1, width - text_width), 0)
         top = max(min(y1, height - text_height), 0)
@@ -212,6 +212,7 @@ def detect_actions(
     if head.proposes_boxes and boxes != PERSONS:
         raise UserError(f"{trained.name} proposes its own boxes. Pass `--boxes {PERSONS}` instead of {boxes}.")
 
+    warn_of_unreadable(trained.classes)
     video = predictor.read(path)
     probe = video.source
     assert probe is not None

@@ -31,6 +31,8 @@ class Timeline:
         point_classes: The classes whose events have no duration.
         warning: As in :class:`Prediction`.
         has_familiarity: Whether the model detects unfamiliar video. If it does not, ``unfamiliar`` is all false.
+        model: The name of the model that made the predictions.
+        window: The seconds of video that it classified at once.
 
     Examples:
         >>> probabilities = np.array([[0.9, 0.1], [0.2, 0.8], [0.4, 0.6]])
@@ -50,6 +52,8 @@ class Timeline:
     point_classes: tuple[str, ...] = ()
     warning: str = ""
     has_familiarity: bool = True
+    model: str = ""
+    window: float | None = None
 
     @property
     def seconds(self) -> float:

@@ -8,12 +8,12 @@ from pathlib import Path
 from typing import TextIO
 from urllib.parse import quote
 
-import matplotlib as mpl
 import numpy as np
 from markupsafe import Markup
-from PIL import Image, ImageDraw, ImageFont
+from PIL import Image, ImageDraw
 
 from flowdistill.frames.sliding_windows import VideoReader
+from flowdistill.inference.captions import caption_font
 from flowdistill.inference.events import Event
 from flowdistill.inference.timeline import Timeline
 from pipeline_lib.artifacts.atomic import atomic_path
@@ -141,13 +141,14 @@ def _labeled_frames(timeline: Timeline) -> Iterator[np.ndarray]:
     columns = [timeline.active, timeline.unfamiliar, timeline.is_missing]
 
     frames = VideoReader(as_path(timeline.video), cores()).frames(timeline.fps, FrameFormat(short_side=720))
-    font = None
     for frame, is_shown in zip(frames, np.column_stack(columns), strict=False):
         size = max(10, len(frame) // 16)
-        font = font or ImageFont.truetype(Path(mpl.get_data_path(), "fonts", "ttf", "DejaVuSans.ttf"), size)
         image = Image.fromarray(frame)
-        text = "\n".join(names[is_shown])
-        ImageDraw.Draw(image).text((size // 2, size // 2), text, "white", font, stroke_width=2, stroke_fill="black")
+        for line, name in enumerate(names[is_shown]):
+            corner = (size // 2, size // 2 + round(1.25 * size * line))
+            ImageDraw.Draw(image).text(
+                corner, name, "white", caption_font(name, size), stroke_width=2, stroke_fill="black"
+            )
         yield np.asarray(image)
 
 
