@@ -114,13 +114,12 @@ def to_result(video: str, prediction: Prediction, top: int | None) -> BatchRecor
         prediction: The model's output for a video, or for a window of a stream.
         top: The number of classes to keep. None keeps 5 or, if the model is multi-label, those above their threshold.
     """
-    ranked = prediction.labels if top is None and prediction.thresholds else prediction.topk(top or 5)
     return BatchRecord(
         video=video,
         second=prediction.second and round(prediction.second, 3),
         time=prediction.time.isoformat(timespec="milliseconds") if prediction.time else None,
         problem="missing" if prediction.missing else None,
-        classes=[RankedClass(label=label, probability=round(value, 6)) for label, value in ranked],
+        classes=[RankedClass(label=label, probability=round(value, 6)) for label, value in prediction.ranked(top)],
         unfamiliar=prediction.unfamiliar,
         warning=prediction.warning or None,
         num_frames=prediction.num_frames,

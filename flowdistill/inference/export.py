@@ -27,7 +27,7 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 
 from flowdistill.frames import reader, repeats, silhouettes, views
-from flowdistill.inference import averaging, hmm, limits
+from flowdistill.inference import averaging, hmm, limits, prediction, requirements
 from flowdistill.inference.adapters import Adapter, ClipAdapter, EventAdapter, ViewAdapter
 from flowdistill.inference.native import LIBRARIES, NativeExport, export_native, run_script
 from pipeline_lib.artifacts.atomic import publish, unshare, write_bytes
@@ -46,7 +46,7 @@ from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.paths import stored_path
 from pipeline_lib.utils.safe_load import parse_json
 from pipeline_lib.utils.text import load_template
-from pipeline_lib.video import corruption, frame_filters, scan, single_pass, timing
+from pipeline_lib.video import corruption, frame_filters, in_memory, scan, single_pass, timing
 
 logger = logging.getLogger(__name__)
 
@@ -69,13 +69,13 @@ INT8_TOLERANCE = 0.1
 """The tolerance for int8 models, in which a tiny difference can move an activation to the next quantization level."""
 
 _AXES = {0: "batch", 2: "frames", 3: "height", 4: "width"}
-_EVENT_MODULES = (views, silhouettes, hmm, reader, repeats, timing, frame_filters)
+_SHARED_MODULES = (corruption, frame_filters, requirements, scan, silhouettes, timing, views)
+_EVENT_MODULES = (hmm, reader, repeats, *_SHARED_MODULES)
 _ONNX_FILES = ("model.onnx", *(Path(str(module.__file__)).name for module in _EVENT_MODULES))
 _FILES = ("README.md", "model.safetensors", "model.pt2", *_ONNX_FILES, *(f"{name}_model" for name in LIBRARIES))
 # Users may have added files with these names to an export, so they belong to it only if its model card names them.
 _NAMED_FILES = ("predict.py", "preprocessing", MEMBERS_FOLDER, ENSEMBLE_FILE)
-_DECODER_MODULES = (corruption, frame_filters, scan, single_pass, timing)
-_SCRIPT_MODULES = (averaging, errors, jpeg, limits, sampling, silhouettes, views, *_DECODER_MODULES)
+_SCRIPT_MODULES = (averaging, errors, in_memory, jpeg, limits, prediction, sampling, single_pass, *_SHARED_MODULES)
 _FOOTER = b"\n<!-- Written by `flowdistill export`. Remove this line to keep it from replacing the file. -->\n"
 
 
@@ -273,6 +273,7 @@ def _write_card(folder: Path, template: str, adapters: Sequence[Adapter], **cont
         import onnxruntime
 
         context["onnxruntime_version"] = onnxruntime.__version__
+    context["requirements"] = requirements
     context["adapters"] = adapters
     context["training_clips"] = adapters[0].training_clips
     context["limits"] = limits.Limits.strictest(adapter.limits for adapter in adapters)

@@ -1,4 +1,4 @@
-"""The result of classifying a video."""
+"""The result of classifying a video. An export ships this file."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass, field
@@ -18,7 +18,8 @@ class Prediction:
         probabilities: float64 array of shape (num_classes,), averaged over clips.
         num_clips: Number of clips, counting each crop, or the number of views of a model from ``fit``.
         num_frames: Number of frames in the video or window, after resampling.
-        second: When the window ends, in seconds from the start of the stream. None for a whole video.
+        second: When the window ends, in seconds as a player shows them. For an event model, it is the center of the
+            window. None for a whole video.
         thresholds: The decision threshold of each class, for a multi-label model.
         unfamiliar: Whether the video is unlike all training videos, in which case even a high probability is
             unreliable. Only models from ``fit`` detect this; for other models it is None.
@@ -28,7 +29,8 @@ class Prediction:
         clip_probabilities: float64 array of shape (num_clips, num_classes). None for an ensemble or a model from
             ``fit``.
         warning: Why the prediction may be unreliable, such as a duration, frame rate or shape that is far from those
-            of the training clips. It is empty if there is no such reason.
+            of the training clips. It is empty if there is no such reason. A stream reports a truncated or damaged
+            file in its last prediction.
     """
 
     classes: tuple[str, ...]
@@ -44,9 +46,9 @@ class Prediction:
     warning: str = ""
 
     @classmethod
-    def blank(cls, classes: tuple[str, ...], second: float | None = None) -> "Prediction":
+    def blank(cls, classes: tuple[str, ...], second: float | None = None, warning: str = "") -> "Prediction":
         """Return the prediction for a moment without frames, whose probabilities are NaN."""
-        return cls(classes, np.full(len(classes), np.nan), 0, 0, second, missing=True)
+        return cls(classes, np.full(len(classes), np.nan), 0, 0, second, missing=True, warning=warning)
 
     @property
     def labels(self) -> list[tuple[str, float]]:
@@ -55,6 +57,10 @@ class Prediction:
             return self.topk(1)
         thresholds = dict(zip(self.classes, self.thresholds, strict=True))
         return [(name, value) for name, value in self.topk(len(self.classes)) if value >= thresholds[name]]
+
+    def ranked(self, top: int | None = None) -> list[tuple[str, float]]:
+        """Return the ``top`` pairs for a table. The default is five, or the ``labels`` of a multi-label model."""
+        return self.labels if top is None and self.thresholds else self.topk(top or 5)
 
     def topk(self, k: int = 5) -> list[tuple[str, float]]:
         """Return up to ``k`` (class name, probability) pairs, most probable first.

@@ -1,12 +1,12 @@
 """Classify videos with an exported model, exactly as it was evaluated, and print the labels as CSV.
 
-    pip install onnxruntime opencv-python-headless av simplejpeg scipy
     python predict.py VIDEO_OR_FOLDER... > labels.csv
 
 `flowdistill export` copies this file as predict.py, together with the modules that it imports. None of them needs
-PyTorch or flowdistill.
+PyTorch or flowdistill. README.md lists the packages that they do need.
 """
 
+# ruff: noqa: E402
 import argparse
 import codecs
 import csv
@@ -16,61 +16,40 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 from types import SimpleNamespace
-from typing import Any, NamedTuple
+from typing import Any
+
+from flowdistill.inference.requirements import check_requirements
+
+# With older packages, the imports below could already fail.
+check_requirements()
 
 import av
 import numpy as np
 import onnxruntime
-import simplejpeg
 
 from flowdistill.frames.views import View, sample_views
 from flowdistill.inference.averaging import average_members, to_probabilities
 from flowdistill.inference.limits import Limits, VideoProperties, WarningSummary
+from flowdistill.inference.prediction import Prediction
 from pipeline_lib.loading.jpeg import read_rgb
 from pipeline_lib.loading.sampling import PADDING, ClipRequest, StoredVideo, first_duplicates, video_requests
+from pipeline_lib.video.in_memory import JpegVideo
 from pipeline_lib.video.single_pass import Track, decode_once
 from pipeline_lib.video.timing import VideoError
 
 COLUMNS = ("video", "rank", "label", "probability", "unfamiliar", "problem", "warning")
 
 
-class Prediction(NamedTuple):
-    """The result for one video.
-
-    Attributes:
-        labels: (class, probability) pairs, most probable first.
-        probabilities: float64 (num_classes,), in the order of the model's classes.
-        unfamiliar: Whether the video is unlike all training videos. None if the model cannot tell.
-        warning: Why the prediction may be unreliable, or an empty string.
-    """
-
-    labels: list[tuple[str, float]]
-    probabilities: np.ndarray
-    unfamiliar: bool | None
-    warning: str
-
-
-class Video(Sequence[np.ndarray]):
+class Video(JpegVideo):
     """The frames of a video file, resampled, scaled and compressed as the training videos were."""
 
     def __init__(self, track: Track, frame_format: Any) -> None:
-        self.jpegs = track.jpegs
-        height, width, _, _ = simplejpeg.decode_jpeg_header(self.jpegs[0])
-        self.info = StoredVideo(0, len(self.jpegs), height, width, track.fps, format_fps=frame_format.fps)
-
-    def __len__(self) -> int:
-        return len(self.jpegs)
-
-    def __getitem__(self, position: int) -> np.ndarray:  # type: ignore[override]
-        return np.asarray(simplejpeg.decode_jpeg(self.jpegs[position]))
-
-    def read_frames(self, positions: Sequence[int]) -> list[memoryview]:
-        """Return the JPEGs at the given frame indices."""
-        return [memoryview(self.jpegs[position]) for position in positions]
+        super().__init__(track.jpegs.__getitem__, len(track.jpegs), track.fps, frame_format.fps)
+        self.info = StoredVideo(0, self.num_frames, self.height, self.width, self.fps, format_fps=self.format_fps)
 
     def clip(self, view: ClipRequest) -> np.ndarray:
         """Return a network's input for one view, as float32 (1, 3, T, H, W) in [-1, 1]."""
-        num_frames = self.info.num_frames
+        num_frames = self.num_frames
         if view.frame_offset:
             view = view.as_pairs(num_frames)
         pixels = np.zeros((view.num_frames, *view.size, 3), np.uint8)
@@ -103,7 +82,7 @@ class Network:
         options.log_severity_level = 3
         self.session = onnxruntime.InferenceSession(path, options)
         metadata = self.session.get_modelmeta().custom_metadata_map
-        self.classes = json.loads(metadata["classes"])
+        self.classes = tuple(json.loads(metadata["classes"]))
         self.config = json.loads(metadata["config"], object_hook=lambda values: SimpleNamespace(**values))
         self.limits = Limits(**vars(self.config.limits))
 
@@ -114,7 +93,7 @@ class Network:
 
         # A model from `fit` takes all views of the video in one call.
         views = {name: View(*fields) for name, fields in vars(self.config.views).items()}
-        probabilities, familiarity = self.session.run(None, sample_views(video, video.info.fps, views))
+        probabilities, familiarity = self.session.run(None, sample_views(video, video.fps, views))
         return probabilities[None].astype(np.float64), bool(familiarity < 0)
 
     def _classify_clips(self, video: Video) -> np.ndarray:
@@ -144,28 +123,23 @@ class Classifier:
         self.multi_label = self.networks[0].config.multi_label
         self.limits = Limits.strictest(network.limits for network in self.networks)
         thresholds = [network.config.thresholds for network in self.networks]
-        self.thresholds = np.average(thresholds, axis=0, weights=self.ensemble["weights"])
+        self.thresholds = tuple(np.average(thresholds, axis=0, weights=self.ensemble["weights"]).tolist())
 
-    def predict(self, path: str | Path, top: int | None = None) -> Prediction:
-        """Classify a video file.
-
-        Args:
-            path: The file.
-            top: The number of labels. The default is five or, for a multi-label model, all classes that are present.
-        """
+    def predict(self, path: str | Path) -> Prediction:
+        """Classify a video file."""
         videos, properties = read_video(path, [network.config.frame_format for network in self.networks])
         by_member, flags = zip(*map(Network.predict, self.networks, videos), strict=True)
         options = {key: self.ensemble[key] for key in ("weights", "average", "per_view")}
         probabilities = average_members(by_member, multi_label=self.multi_label, **options)
-        unfamiliar = max((flag for flag in flags if flag is not None), default=None)
-
-        ranked = np.argsort(-probabilities, kind="stable")
-        if self.multi_label and top is None:
-            ranked = ranked[probabilities[ranked] >= self.thresholds[ranked]]
-        else:
-            ranked = ranked[: top or 5]
-        labels = [(self.classes[label], float(probabilities[label])) for label in ranked]
-        return Prediction(labels, probabilities, unfamiliar, self.limits.check(properties))
+        return Prediction(
+            self.classes,
+            probabilities,
+            num_clips=len(by_member[0]),
+            num_frames=videos[0].num_frames,
+            thresholds=self.thresholds if self.multi_label else None,
+            unfamiliar=max((flag for flag in flags if flag is not None), default=None),
+            warning=self.limits.check(properties),
+        )
 
 
 def find_videos(path: Path, suffixes: Sequence[str]) -> list[Path]:
@@ -211,7 +185,7 @@ def main() -> int:
     summary = WarningSummary()
     for video in videos:
         try:
-            prediction = classifier.predict(video, arguments.top)
+            prediction = classifier.predict(video)
         except (av.FFmpegError, OSError, VideoError) as error:
             print(f"{video}: {error}", file=sys.stderr)
             table.writerow({"video": video, "problem": error})
@@ -220,9 +194,10 @@ def main() -> int:
 
         summary.add(str(video), prediction.warning, prediction.unfamiliar)
         row = {"video": video, "unfamiliar": prediction.unfamiliar, "warning": prediction.warning}
-        if not prediction.labels:
+        ranked = prediction.ranked(arguments.top)
+        if not ranked:
             table.writerow(row)
-        for rank, (label, probability) in enumerate(prediction.labels, 1):
+        for rank, (label, probability) in enumerate(ranked, 1):
             table.writerow(row | {"rank": rank, "label": label, "probability": round(probability, 6)})
 
     summary.print()

@@ -1,12 +1,14 @@
-"""Hold the JPEG frames of one video in memory, in place of a shard."""
+"""Hold the JPEG frames of one video in memory, in place of a shard. An export ships this file."""
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from typing import TYPE_CHECKING
 
 import numpy as np
 import simplejpeg
 
-from pipeline_lib.video.probe import Probe
+if TYPE_CHECKING:
+    from pipeline_lib.video.probe import Probe
 
 
 @dataclass(eq=False)
@@ -27,14 +29,14 @@ class JpegVideo(Sequence[np.ndarray]):
     num_frames: int
     fps: float
     format_fps: float | None = None
-    source: Probe | None = None
+    source: "Probe | None" = None
 
     def __post_init__(self) -> None:
         self.height, self.width, _, _ = simplejpeg.decode_jpeg_header(self.jpeg(0))
 
     @classmethod
     def from_jpegs(
-        cls, jpegs: Sequence[bytes], fps: float, format_fps: float | None = None, source: Probe | None = None
+        cls, jpegs: Sequence[bytes], fps: float, format_fps: float | None = None, source: "Probe | None" = None
     ) -> "JpegVideo":
         """Wrap frames that are already encoded.
 

@@ -35,7 +35,8 @@ class VideoError(ValueError):
 
 def _has_disposition(stream: Any, name: str) -> bool:
     # By name, because the flow stage imports this module in an environment without PyAV.
-    return any(flag.name == name for flag in stream.disposition)
+    flag = type(stream.disposition)[name]
+    return flag in stream.disposition
 
 
 def video_streams(container: Any) -> list[Any]:
@@ -77,7 +78,7 @@ class FrameRate:
         fps: Mean frame rate, not counting pauses. None without two distinct timestamps.
         min_fps: The rate that a variable frame rate reaches 90% of the time. None if the frames are evenly spaced.
         problem: The rejection reason for a gap in the timestamps, or empty.
-        is_exact: Whether every frame's index is known to follow from its timestamp, so that frames can be skipped.
+        is_exact: Whether every frame's index is known to follow from its timestamp.
     """
 
     fps: float | None = None

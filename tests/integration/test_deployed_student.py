@@ -1,6 +1,6 @@
 """Distill videos of mixed shapes, rates and lengths, and compare the deployed models with their evaluation."""
 
-import re
+import shlex
 import subprocess
 import sys
 from pathlib import Path
@@ -13,7 +13,7 @@ from model_card import run_script
 from scipy.special import expit, softmax
 
 from flowdistill import ClipDataset, load_model
-from flowdistill.inference import standalone
+from flowdistill.inference import requirements
 from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.tasks.classification.scores import ScoreFile
 
@@ -42,7 +42,7 @@ SETTINGS = {
 def bare_python(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Create an environment with only the packages that the script asks for."""
     folder = tmp_path_factory.mktemp("environment")
-    packages = re.findall("pip install (.*)", standalone.__doc__)[0].split()
+    packages = shlex.split(requirements.INSTALL_COMMAND)[2:]
     uv = [sys.executable, "-m", "uv"]
     subprocess.run([*uv, "venv", "--python", sys.executable, folder], check=True)
     subprocess.run([*uv, "pip", "install", "--python", folder, *packages], check=True)

@@ -195,7 +195,9 @@ def test_an_ensemble_streams_and_embeds_with_the_frame_format_of_each_member() -
     ensemble = average_models(members)
     frames = frames_of(0, 75, 48, 64) // 2
 
-    first, second, both = (list(model.stream(iter(frames), window=1, fps=25)) for model in (*members, ensemble))
+    first, second, both = (
+        list(model.stream(iter(frames), window=1, every=1, fps=25)) for model in (*members, ensemble)
+    )
     assert [prediction.second for prediction in both] == [1, 2, 3]
     for a, b, mean in zip(first, second, both, strict=True):
         assert_close(mean.probabilities, (a.probabilities + b.probabilities) / 2)
@@ -261,6 +263,16 @@ def test_an_exported_ensemble_reproduces_its_evaluation(lab: Lab, task: str, tmp
 
     color_meter().export(folder, onnx=False, pytorch=False)
     assert {path.name for path in folder.iterdir()} == {"README.md", "model.safetensors"}
+
+
+def test_an_old_package_gets_one_message_before_anything_else_is_imported(tmp_path: Path) -> None:
+    color_meter().export(tmp_path, pytorch=False)
+    # The script's folder comes first on the path. Any use of this module would end in a traceback.
+    (tmp_path / "av.py").write_text('__version__ = "16.1.0"')
+    done = subprocess.run([sys.executable, tmp_path / "predict.py", "a.mp4"], capture_output=True, text=True)
+    (message,) = done.stderr.splitlines()
+    assert done.returncode == 1 and "av 16.1.0" in message
+    assert message.partition("Run: ")[2] in (tmp_path / "README.md").read_text("utf-8")
 
 
 def test_a_new_export_keeps_a_script_that_the_user_has_added(tmp_path: Path) -> None:
