@@ -70,7 +70,7 @@ def predict(
         float | None,
         _window_option(
             help="Seconds between predictions. For files, this implies --timeline, unless you pass --boxes.",
-            show_default="1, or a quarter of a window for a timeline",
+            show_default="a quarter of a window, or 1 with --boxes",
         ),
     ] = None,
     window: Annotated[
@@ -190,7 +190,7 @@ def predict(
             output,
             top,
             as_json,
-            every=every or 1.0,
+            every=every,
             window=window,
             num_clips=num_clips,
             num_crops=crops,
@@ -316,10 +316,11 @@ def infer_shard(shard: str, log: Path, threads: Annotated[int, Option()]) -> Non
 
 
 def _timeline_writers(
-    outputs: Sequence[Path], probabilities: Path | None, videos: Sequence[str]
+    outputs: Sequence[Path], probabilities: Path | None, videos: Sequence[str], classes: Sequence[str]
 ) -> list[tuple[Path, "Writer | None"]]:
     """Validate the files to write, and pair each with its writer, or with None if its suffix selects the format."""
     from flowdistill.inference import timeline_files as files
+    from flowdistill.inference.captions import warn_of_unreadable
 
     writers: list[tuple[Path, Writer | None]] = [(path, None) for path in outputs]
     if probabilities:
@@ -331,6 +332,9 @@ def _timeline_writers(
             raise UserError(f"{path} can hold only one video, but several were given.")
     if len({path.resolve() for path, _ in writers}) < len(writers):
         raise UserError("--output and --probabilities must all be different files.")
+
+    if any(path.suffix == ".mp4" for path in outputs):
+        warn_of_unreadable(classes)
     return writers
 
 
@@ -371,7 +375,7 @@ def _write_timelines(
     if not videos:
         return 1
 
-    writers = _timeline_writers(outputs, probabilities, videos)
+    writers = _timeline_writers(outputs, probabilities, videos, predictor.classes)
     if not predictor.finds_events:
         common.reject_options("a model of trimmed clips", threshold=threshold)
 

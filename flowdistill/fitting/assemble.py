@@ -15,7 +15,7 @@ from flowdistill.fitting.classifiers.targets import evenly_spaced
 from flowdistill.fitting.evaluation import FitEvaluation
 from flowdistill.inference.timeline import Timeline
 from flowdistill.runs.spec import FeatureSpec, FitSpec, FusedConfig
-from pipeline_lib.loading.training_clips import summarize_clips
+from pipeline_lib.loading.training_clips import source_rates, summarize_clips
 
 _MAX_TIMED_VIDEOS = 3000
 
@@ -71,6 +71,8 @@ def assemble_model(
     durations = [timing.duration for timing in timings]
     rates = [timing.fps for timing in timings]
     aspect_ratios = [timing.aspect_ratio for timing in timings]
+    original_rates = [spec.footage[model.targets.ids[video]].probe.get("fps") or 0 for video in videos]
+    training_clips = summarize_clips(durations, rates, aspect_ratios) | source_rates(original_rates)
     config = FusedConfig(
         classes=classes,
         frame_format=spec.frame_format,
@@ -82,7 +84,7 @@ def assemble_model(
         window=spec.window or float(np.median(durations)),
         fps=float(np.median(rates)),
         aspect_ratios=tuple(sorted({round(ratio, 2) for ratio in aspect_ratios} - {0})),
-        training_clips={} if spec.window else summarize_clips(durations, rates, aspect_ratios),
+        training_clips={} if spec.window else training_clips,
         finds_events=spec.window is not None,
         thresholds=thresholds,
     )

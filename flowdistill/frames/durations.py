@@ -44,8 +44,3 @@ def probe_durations(files: Sequence[str]) -> dict[str, Probe]:
     probes = _probe(files, decode=False)
     probes |= _probe([file for file, probe in probes.items() if probe.usable and not probe.seconds], decode=True)
     return {file: probes[file] for file in files}
-
-
-def is_damaged(file: str) -> bool:
-    """Decode a whole video, and return whether the manifest would find it truncated or damaged."""
-    return bool(_probe([file], decode=True)[file].problem)

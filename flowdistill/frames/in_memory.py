@@ -5,10 +5,8 @@ the evaluation stage. The frames of an array are encoded only when they are read
 """
 
 import logging
-import math
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from fractions import Fraction
 from functools import cache, lru_cache
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeAlias
@@ -23,8 +21,9 @@ from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.storage import local_copy
 from pipeline_lib.video import timing
 from pipeline_lib.video.content import file_identity, printable
-from pipeline_lib.video.decode import DecodingError, DecodingOptions, expand_range, image_filters, yuv_planes
+from pipeline_lib.video.decode import DecodingError
 from pipeline_lib.video.file_frames import check_usable, read_formats, read_with_ffmpeg
+from pipeline_lib.video.frame_filters import Converter, Display, to_planes
 from pipeline_lib.video.in_memory import JpegVideo
 from pipeline_lib.video.probe import FLAT_LEVELS, Probe
 from pipeline_lib.video.probe_pool import probe_safely
@@ -52,32 +51,9 @@ def to_uint8(frames: Any, ndim: int = 4) -> np.ndarray:
     return array if shape[-1] == 3 else np.moveaxis(array, -3, -1)
 
 
-class FrameEncoder:
-    """Scales and JPEG-encodes RGB frames of one size with the ffmpeg filters that the frames stage uses."""
-
-    def __init__(self, height: int, width: int, frame_format: FrameFormat) -> None:
-        graph = av.filter.Graph()
-        graph.threads = 1
-        nodes = [graph.add_buffer(width=width, height=height, format="rgb24", time_base=Fraction(1))]  # type: ignore[arg-type]
-        for name, options in image_filters(DecodingOptions.of({}, frame_format)):
-            nodes.append(graph.add(name, **options))
-        graph.link_nodes(*nodes, graph.add("buffersink")).configure()
-        self._graph = graph
-        self._quality = frame_format.jpeg_quality
-
-    def __call__(self, frame: np.ndarray) -> bytes:
-        """Encode one uint8 (H, W, 3) frame."""
-        self._graph.vpush(av.VideoFrame.from_numpy_buffer(np.ascontiguousarray(frame), format="rgb24"))
-        scaled = self._graph.vpull()
-        limited_range = []
-        for plane in scaled.planes:
-            padded = np.frombuffer(plane, np.uint8).reshape(-1, plane.line_size)  # type: ignore[call-overload]
-            limited_range.append(padded[: plane.height, : plane.width])
-        buffer = np.empty(sum(plane.size for plane in limited_range), np.uint8)
-        planes = yuv_planes(buffer, scaled.height, scaled.width)
-        expand_range(limited_range, planes)
-        jpeg: bytes = simplejpeg.encode_jpeg_yuv_planes(*planes, self._quality)
-        return jpeg
+def to_video_frame(rgb: np.ndarray) -> av.VideoFrame:
+    """Copy a uint8 RGB frame (H, W, 3), whose buffer the caller may then reuse."""
+    return av.VideoFrame.from_numpy_buffer(rgb.copy(), format="rgb24")
 
 
 def stored_fps(fps: float, frame_format: FrameFormat) -> float:
@@ -85,35 +61,61 @@ def stored_fps(fps: float, frame_format: FrameFormat) -> float:
     return timing.stored_fps(fps, frame_format.fps, frame_format.decimate)
 
 
-def is_kept(position: int, fps: float, frame_format: FrameFormat) -> bool:
-    """Return whether resampling keeps a frame, by the same rule as ``decoding_command``.
+class ClipEncoder:
+    """Converts clips to a frame format, with the frames, filters and compression of the frames stage.
 
     Args:
-        position: The index of the frame in the source.
-        fps: The frame rate of the source.
-        frame_format: Determines the output rate.
+        display: The size and orientation of the frames.
+        fps: Their rate.
+        frame_format: The size, rate and JPEG quality of the results.
+
+    Attributes:
+        scale: The first step of the conversion. It does not depend on other frames, so overlapping clips can share it.
     """
-    ratio = stored_fps(fps, frame_format) / fps
-    return math.ceil((position + 1 - NEAREST) * ratio) > math.ceil((position - NEAREST) * ratio)
+
+    def __init__(self, display: Display, fps: float, frame_format: FrameFormat) -> None:
+        self._display = display
+        self._fps = fps
+        self._format = frame_format
+        scaler = display.scaler(frame_format.short_side, frame_format.square, frame_format.normalize_contrast)
+        self.scale = lru_cache(maxsize=1)(scaler)
+
+    def finisher(self) -> Converter:
+        """Build the second step, which takes the scaled frames of one clip in order and returns YUV 4:2:0."""
+        if self._format.normalize_contrast:
+            return self._display.normalizer(self._format.short_side)
+        return lambda frame: frame
+
+    def encode(self, scaled_frame: Callable[[int], av.VideoFrame], num_frames: int) -> JpegVideo:
+        """Resample a clip, given a function from an index to its scaled frame. Frames are encoded when first read."""
+        fps = stored_fps(self._fps, self._format)
+        # This is the number of output frames before each frame, by the rule of `decoding_command`.
+        counts = np.ceil((np.arange(num_frames + 1) - NEAREST) * (fps / self._fps))
+        sources = np.flatnonzero(np.diff(counts)).tolist()
+        finish = self.finisher()
+
+        @cache
+        def jpeg(position: int) -> bytes:
+            planes = to_planes(finish(scaled_frame(sources[position])))
+            return bytes(simplejpeg.encode_jpeg_yuv_planes(*planes, self._format.jpeg_quality))
+
+        if self._format.normalize_contrast:
+            # The contrast of a frame depends on those before it, so encode them in order.
+            for position in range(len(sources)):
+                jpeg(position)
+        return JpegVideo(jpeg, len(sources), fps, self._format.fps)
 
 
-def encode_frames(frames: Frames, fps: float, frame_format: FrameFormat) -> JpegVideo:
-    """Resample an array of frames to the frame format. Each frame is encoded when it is first read.
+def encode_frames(frames: Sequence[np.ndarray] | np.ndarray, fps: float, frame_format: FrameFormat) -> JpegVideo:
+    """Resample frames to a frame format. Each frame is encoded when it is first read.
 
     Args:
-        frames: uint8 RGB, (T, H, W, 3) or (T, 3, H, W).
+        frames: uint8 RGB frames (H, W, 3).
         fps: Their frame rate.
         frame_format: The size, rate and JPEG quality of the result.
     """
-    array = to_uint8(frames)
-    encoder = FrameEncoder(array.shape[1], array.shape[2], frame_format)
-    sources = [source for source in range(len(array)) if is_kept(source, fps, frame_format)]
-    encode = cache(lambda position: encoder(array[sources[position]]))
-    if frame_format.normalize_contrast:
-        # The contrast of a frame depends on those before it, so encode them in order.
-        for position in range(len(sources)):
-            encode(position)
-    return JpegVideo(encode, len(sources), stored_fps(fps, frame_format), frame_format.fps)
+    encoder = ClipEncoder(Display(to_video_frame(frames[0]), pixel_aspect=1, unused_bits=0), fps, frame_format)
+    return encoder.encode(lambda position: encoder.scale(to_video_frame(frames[position])), len(frames))
 
 
 def _check_path(path: Path) -> None:

@@ -1,36 +1,29 @@
 """Read a file or a stream by its timestamps, scale its frames, and find the time without a new image.
 
-This file needs only PyAV, NumPy, OpenCV, ``timing.py`` and ``frame_filters.py``, because an export ships it.
+This file needs neither ffmpeg nor the configuration, because an export ships it.
 """
 
 import itertools
 import math
 import time
 from collections import deque
-from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
+from collections.abc import Generator, Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
+from functools import partial
+from pathlib import Path
 from typing import Any, NamedTuple, TypeAlias
 
 import av
 import cv2
 import numpy as np
 
-from pipeline_lib.video.frame_filters import Display, Planes, deinterlaced, to_planes
-from pipeline_lib.video.timing import (
-    NEAREST,
-    FrameRate,
-    VideoError,
-    count_unused_bits,
-    main_stream,
-    measure_timing,
-    video_streams,
-)
+from pipeline_lib.video.frame_filters import Converter, Display, Planes, deinterlaced, to_planes
+from pipeline_lib.video.scan import StreamScan, stated_fps
+from pipeline_lib.video.timing import NEAREST, FrameRate, VideoError, main_stream, measure_timing
 
 TimedFrame: TypeAlias = tuple[float, av.VideoFrame]
 """Seconds since the first frame, and the frame."""
-FramePredicate: TypeAlias = Callable[[float], bool]
-"""Tells whether the frame at a given time, in seconds since the first frame, is needed."""
 
 MIN_GAP_SECONDS = 0.5
 """A pause in the timestamps is missing time if it is longer than this, and than ``MIN_GAP_FRAMES`` frames."""
@@ -63,13 +56,10 @@ def packet_timing(container: Any, track: Any) -> FrameRate:
         ticks.sort()
 
     tick = float(track.time_base or 0)
-    stated = [float(rate) for rate in (track.average_rate, track.guessed_rate) if rate]
-    if container.format.name in ("h264", "hevc") and track.codec_context.framerate:
-        # libavformat reports 25 fps for any raw stream, whatever its own header says.
-        stated = [float(track.codec_context.framerate)]
+    stated = (stated_fps(container, track), float(track.guessed_rate or 0))
     timing = measure_timing(tick * np.diff(ticks), tick, stated)
     if not timing.fps:
-        return FrameRate(next(iter(stated), 25.0))
+        return FrameRate(stated[0] or 25.0)
 
     deviations = (np.array(ticks) - ticks[0]) * tick * timing.fps - np.arange(len(ticks))
     # AVI has no presentation times, which is harmless only if the codec never reorders frames.
@@ -77,50 +67,8 @@ def packet_timing(container: Any, track: Any) -> FrameRate:
     return replace(timing, is_exact=has_timestamps and bool(np.ptp(deviations) < 0.25))
 
 
-def is_sampled(second: float, source_fps: float, fps: float) -> bool:
-    """Return whether ``Reader.planes`` needs the frame at ``second`` to resample from ``source_fps`` to ``fps``."""
-    distance = abs(second - round(second * fps) / fps)
-    # At very low rates, the skipped frames would look like gaps in the recording.
-    return distance * source_fps < 0.6 or fps * MIN_GAP_SECONDS < 2
-
-
-def _can_skip_frames(decoder: Any) -> bool:
-    """Return whether skipping non-reference frames is guaranteed to leave all other frames unchanged."""
-    if decoder.name == "hevc":
-        # Higher temporal layers may refer to such frames. The hvcC box counts the layers (ISO/IEC 14496-15, 8.3.3.1).
-        header = decoder.extradata or b""
-        return len(header) > 21 and header[0] == 1 and (header[21] >> 3) & 0b111 == 1
-    return decoder.name in ("h264", "mjpeg")
-
-
-def _decode(container: Any, track: Any, fps: float, is_needed: FramePredicate | None) -> Iterator[av.VideoFrame | None]:
-    """Yield the frames of a track, and None for each corrupt packet. Frames that are not needed may be skipped."""
-    decoder = track.codec_context
-    can_skip = _can_skip_frames(decoder)
-    first = None
-    with suppress(av.InvalidDataError):
-        for packet in container.demux(track):
-            if is_needed and can_skip and first is not None and packet.pts is not None:
-                index = round((packet.pts - first.pts) * float(track.time_base) * fps)
-                should_skip = not is_needed(index / fps)
-                if should_skip and decoder.name == "mjpeg":
-                    continue
-                decoder.skip_frame = "NONREF" if should_skip else "DEFAULT"
-
-            try:
-                for frame in packet.decode():
-                    if first is None:
-                        first = frame
-                        # Deinterlacing needs the neighbors of each frame.
-                        can_skip = can_skip and frame.pts is not None and not frame.interlaced_frame
-                    yield frame
-            except MemoryError:
-                raise
-            except av.FFmpegError:
-                yield None
-
-
-def _timestamp(frame: av.VideoFrame, track: Any, format_name: str) -> float | None:
+def _timestamp(frame: av.VideoFrame, track: Any) -> float | None:
+    format_name = track.container.format.name
     if format_name == "mpjpeg":
         # Motion JPEG over HTTP has no timestamps, and FFmpeg would make them up.
         return time.monotonic()
@@ -128,33 +76,21 @@ def _timestamp(frame: av.VideoFrame, track: Any, format_name: str) -> float | No
     return None if ticks is None else ticks * float(track.time_base)
 
 
-def intact_frames(
-    container: Any, track: Any, fps: float, max_jump: float = math.inf, is_needed: FramePredicate | None = None
-) -> Iterator[TimedFrame]:
-    """Decode a video track, and leave out the frames from a damaged one to the next keyframe.
+def intact_frames(scan: StreamScan, fps: float, max_jump: float = math.inf) -> Iterator[TimedFrame]:
+    """Decode a video, and leave out the frames from a damaged one to the next keyframe.
 
     Args:
-        container: An open PyAV container.
-        track: One of its video streams.
+        scan: A new scan of the video.
         fps: The rate of frames that have no timestamp.
         max_jump: A timestamp that is more seconds ahead starts a new clock, as does one that is far behind.
-        is_needed: If given, other frames are skipped where the codec allows it.
-
-    Raises:
-        av.FFmpegError: If the source breaks off.
     """
-    format_name = container.format.name
     origin = None
     second = -1 / fps
     damaged_until = 0.0
-    has_error = False
+    num_errors = 0
     num_stale = 0
-    for frame in _decode(container, track, fps, is_needed):
-        if frame is None:
-            has_error = True
-            continue
-
-        timestamp = _timestamp(frame, track, format_name)
+    for frame in scan.frames():
+        timestamp = _timestamp(frame, scan.stream)
         step = math.inf if timestamp is None or origin is None else timestamp - origin - second
         if step < -MIN_GAP_SECONDS and not frame.key_frame and num_stale < _MAX_REORDERED_FRAMES:
             # After damage, a decoder releases the frames that it held back from before.
@@ -169,9 +105,9 @@ def intact_frames(
 
         if frame.key_frame and not frame.is_corrupt:
             damaged_until = 0.0
-        elif has_error or frame.is_corrupt:
+        elif scan.num_errors > num_errors or frame.is_corrupt:
             damaged_until = second + _MAX_DAMAGE_SECONDS
-        has_error = False
+        num_errors = scan.num_errors
         # The first frame starts the clock, even if it is damaged.
         if second >= damaged_until or second == 0:
             yield second, frame
@@ -347,16 +283,17 @@ class Reader:
     Args:
         frames: The frames in the order of their times.
         timing: Their rate.
-        pixel_aspect: The width of a pixel divided by its height.
+        scan: The scan that decodes them, unless they come from an array.
         duration: The seconds that the header promises. If the frames end earlier, the rest is missing time.
         unused_bits: The high bits of 16-bit samples that are always zero, e.g. 4 for a 12-bit camera.
 
     Attributes:
         fps: The frame rate. If it varies, the rate that the video sustains.
-        timing: As passed in.
-        size: Width and height as a player shows them.
+        start: The time of the first frame in a player, in seconds. It is above 0 if the sound starts earlier.
+        display: The size and orientation in which a player shows the frames.
         frames: The deinterlaced frames that have not been read yet, with their times.
-        missing: The ``MissingTime.spans`` that ``planes`` has found so far, in seconds since the first frame.
+        problem: How the video is truncated or damaged, as ``reason: detail``. It is set when the last frame is read.
+        missing: The ``MissingTime.spans`` that have been found so far, in seconds since the first frame.
 
     Raises:
         VideoError: If there is no frame.
@@ -366,7 +303,7 @@ class Reader:
         self,
         frames: Iterator[TimedFrame],
         timing: FrameRate,
-        pixel_aspect: float = 1.0,
+        scan: StreamScan | None = None,
         duration: float = 0.0,
         unused_bits: int = 0,
     ) -> None:
@@ -376,44 +313,42 @@ class Reader:
         assert timing.fps is not None
         self.fps = timing.min_fps or timing.fps
         self.missing: list[tuple[float, float]] = []
-        self.timing = timing
+        self.start = scan.start_offset() if scan else 0.0
+        self.problem = ""
         self._period = 1 / timing.fps
         self._duration = duration
 
         _, frame = first
-        self._display = Display(frame, pixel_aspect, unused_bits)
-        self.size = self._display.size
+        pixel_aspect = float(scan.stream.sample_aspect_ratio or 1) if scan else 1.0
+        self.display = Display(frame, pixel_aspect, unused_bits)
 
         self.frames: Iterator[TimedFrame] = itertools.chain([first], frames)
+        if scan:
+            self.frames = self._with_verdict(self.frames, scan)
         if frame.interlaced_frame:
             self.frames = deinterlaced(self.frames)
         if timing.min_fps is None:
             self.frames = _without_jitter(self.frames, timing.fps, tolerance=0.5 if timing.is_exact else 3)
 
     @classmethod
-    def of_track(
-        cls,
-        container: Any,
-        track: Any,
-        timing: FrameRate,
-        unused_bits: int = 0,
-        is_needed: FramePredicate | None = None,
-    ) -> "Reader":
-        """Create a reader of a video stream.
+    def of_file(cls, scan: StreamScan, timing: FrameRate, unused_bits: int = 0) -> "Reader":
+        """Create a reader of a video file.
 
         Args:
-            container: An open PyAV container.
-            track: One of its video streams.
-            timing: The stream's ``packet_timing``.
+            scan: A new scan of the open file.
+            timing: The file's ``packet_timing``.
             unused_bits: The high bits of 16-bit samples that are always zero.
-            is_needed: If given, other frames are skipped where the codec and the timestamps allow it.
         """
         assert timing.fps is not None
-        max_jump = MAX_MPEG_GAP_SECONDS if container.format.name in ("mpeg", "mpegts") else math.inf
-        frames = intact_frames(container, track, timing.fps, max_jump, is_needed if timing.is_exact else None)
+        track = scan.stream
+        max_jump = MAX_MPEG_GAP_SECONDS if track.container.format.name in ("mpeg", "mpegts") else math.inf
         # A header that does not count the frames has only an estimate.
-        duration = float(track.duration * track.time_base) if track.frames and track.duration else 0.0
-        return cls(frames, timing, float(track.sample_aspect_ratio or 1), duration, unused_bits)
+        duration = float(track.duration * (track.time_base or 0)) if track.frames and track.duration else 0.0
+        return cls(intact_frames(scan, timing.fps, max_jump), timing, scan, duration, unused_bits)
+
+    def _with_verdict(self, frames: Iterable[TimedFrame], scan: StreamScan) -> Iterator[TimedFrame]:
+        yield from frames
+        self.problem = scan.result().problem
 
     def _shown(self) -> Iterator[tuple[av.VideoFrame, float, float]]:
         """Yield each frame with the times at which it appears and disappears."""
@@ -428,18 +363,22 @@ class Reader:
     def planes(
         self, fps: float, short_side: int, square: bool = False, normalize_contrast: bool = False
     ) -> Generator[Planes, None, None]:
-        """Yield the frame that is shown at ``i / fps`` seconds. The last frame before a gap fills it.
+        """Yield the frames of ``resample``, upright and scaled.
 
         Args:
             fps: Frames to yield per second.
             short_side: Larger frames are downscaled to this short side, in pixels.
             square: Whether to resize to exactly ``short_side`` × ``short_side`` instead.
             normalize_contrast: Whether to stretch the levels to the full range.
-
-        Raises:
-            VideoError: If the timestamps pause for more than a day.
         """
-        convert = self._display.converter(short_side, square, normalize_contrast)
+        convert = self.display.converter(short_side, square, normalize_contrast)
+        return (planes for _, planes in self.resample(fps, convert))
+
+    def resample(self, fps: float, convert: Converter) -> Iterator[tuple[av.VideoFrame, Planes]]:
+        """Yield the frame that is shown at ``i / fps`` seconds, before and after ``convert``, and find missing time.
+
+        The last frame before a gap fills it. A gap of more than a day raises ``VideoError``.
+        """
         detector = MissingTime(min(fps, self.fps))
         self.missing = detector.spans
 
@@ -455,24 +394,18 @@ class Reader:
                 detector.add_gap(start + self._period, end)
             for _ in range(num_copies):
                 count += 1
-                yield planes
+                yield frame, planes
 
 
 def open_video(path: str) -> Reader:
     """Open a video file that you trust."""
     # A playlist must not make the reader open a network connection.
-    options = {"protocol_whitelist": "file"}
-    with av.open(path, options=options, metadata_errors="replace") as container:
-        if not video_streams(container):
-            raise VideoError("the file has no video stream")
-        track = main_stream(container)
-        timing = packet_timing(container, track)
-        has_16_bits = track.format is not None and track.format.components[0].bits == 16
-
-    unused_bits = 0
-    if has_16_bits:
-        with av.open(path, options=options, metadata_errors="replace") as container:
-            unused_bits = min(map(count_unused_bits, container.decode(main_stream(container))), default=0)
-
-    container = av.open(path, options=options, metadata_errors="replace")
-    return Reader.of_track(container, main_stream(container), timing, unused_bits)
+    open_file = partial(av.open, path, "r", options={"protocol_whitelist": "file"}, metadata_errors="replace")
+    with open_file() as container:
+        # Only 16-bit video is decoded here, to find the bits that it uses.
+        scan = StreamScan(container, Path(path), decodes_all=False)
+        deque(scan.frames(), maxlen=0)
+        unused_bits = scan.result().unused_bits
+    with open_file() as container:
+        timing = packet_timing(container, main_stream(container))
+    return Reader.of_file(StreamScan(open_file(), Path(path)), timing, unused_bits)

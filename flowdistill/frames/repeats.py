@@ -29,6 +29,8 @@ _LONG_HOLD_SECONDS = 0.6
 _MIN_JUMP_AREA = 0.02
 # At lower rates, a subject that stops and starts cannot be told from a slow camera.
 _MIN_FPS = 7.0
+# It takes a few images to recognize a slow camera. Reading this far ahead lets their repeats be replaced too.
+_LOOKAHEAD_SECONDS = 1.5
 _FLOW_SIZE = (192, 144)
 
 
@@ -137,7 +139,7 @@ def _classify(frames: Iterable[np.ndarray], fps: float, lookahead: float) -> Ite
 
 
 def fill_repeats(
-    frames: Iterable[np.ndarray], fps: float, filled: list[tuple[float, float]] | None = None, lookahead: float = 1.5
+    frames: Iterable[np.ndarray], fps: float, filled: list[tuple[float, float]] | None = None, is_live: bool = False
 ) -> Iterator[np.ndarray]:
     """Yield one frame for each input frame, with the repeated images of a slow camera replaced by interpolation.
 
@@ -145,13 +147,13 @@ def fill_repeats(
         frames: Evenly spaced uint8 RGB frames (H, W, 3).
         fps: Their rate.
         filled: Receives the start and end of each interpolated span, in seconds after the first frame.
-        lookahead: Seconds to read ahead. It takes a few images to recognize a slow camera, and this lets their
-            repeats be replaced too. Pass 0 for a live stream.
+        is_live: Whether to avoid the delay of reading ahead, and leave the first repeats of a slow camera as they are.
     """
     if fps < _MIN_FPS:
         yield from frames
         return
 
+    lookahead = 0.0 if is_live else _LOOKAHEAD_SECONDS
     held = deque[np.ndarray]()
     interpolated: list[np.ndarray] = []
     for position, (frame, is_repeat, repeats_per_image) in enumerate(_classify(frames, fps, lookahead)):

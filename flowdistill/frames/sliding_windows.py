@@ -6,22 +6,23 @@ from collections.abc import Generator, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager
 from dataclasses import replace
-from functools import partial
 from pathlib import Path
-from typing import Any, NamedTuple, TypeVar
+from typing import NamedTuple, TypeVar
 
 import av
 import numpy as np
+from av.container import InputContainer
 
 from flowdistill.frames.in_memory import local_video, probe_video
-from flowdistill.frames.reader import Reader, is_sampled, packet_timing, to_rgb
+from flowdistill.frames.reader import Reader, packet_timing, to_rgb
 from flowdistill.frames.repeats import fill_repeats
 from flowdistill.frames.views import PAIR_SECONDS, STEPS_PER_WINDOW, View, sampling_fps, sliding_views
 from pipeline_lib.artifacts.progress import Progress
 from pipeline_lib.config.data import FrameFormat
 from pipeline_lib.utils.errors import UserError, first_few
 from pipeline_lib.video.decode import DecodingOptions, decode_video
-from pipeline_lib.video.probe import READING_OPTIONS
+from pipeline_lib.video.probe import READING_OPTIONS, is_transient
+from pipeline_lib.video.scan import StreamScan
 from pipeline_lib.video.timing import main_stream
 
 logger = logging.getLogger(__name__)
@@ -31,7 +32,6 @@ T = TypeVar("T")
 # The decoder waits for the models, so it gets the longest timeout that poll() accepts.
 _MAX_SECONDS = 2e6
 _PREFETCH_BATCH_SIZE = 32
-_MAX_DECODER_THREADS = 16
 
 
 class Timing(NamedTuple):
@@ -42,6 +42,7 @@ class Timing(NamedTuple):
     duration: float
     missing: Sequence[tuple[float, float]] = ()
     aspect_ratio: float = 0.0
+    problem: str = ""
 
 
 class VideoReader:
@@ -52,9 +53,9 @@ class VideoReader:
         num_threads: The number of cores to use. With more than one, frames are decoded ahead in the background.
 
     Attributes:
-        size: Width and height as a player shows them.
         missing: The (start, end) on the player's clock in which the camera delivered no new image. It is set once
             ``frames`` has ended.
+        problem: How the file is truncated or damaged, in the words of the manifest. It is set at the same time.
         fps: The frame rate. If it varies, the rate that the video sustains.
         start: The time of the first frame in a player, in seconds. It is above 0 if the sound starts earlier.
         duration: Seconds from the first frame to the end: as the header states them, and after reading as they are.
@@ -66,12 +67,12 @@ class VideoReader:
     def __init__(self, path: Path, num_threads: int) -> None:
         self.path = path
         self.missing: list[tuple[float, float]] = []
+        self.problem = ""
         self._num_threads = num_threads
         self._probe = probe_video(path, decode=False)
-        with self._track() as (container, track):
-            self._timing = packet_timing(container, track)
+        with self._container() as (container, _):
+            self._timing = packet_timing(container, main_stream(container))
 
-        self.size = (self._probe.width or 0, self._probe.height or 0)
         self.fps = self._timing.min_fps or self._timing.fps or 25.0
         self.start = self._probe.start_offset
         self.duration = self._probe.seconds or 0.0
@@ -81,44 +82,36 @@ class VideoReader:
     @property
     def timing(self) -> Timing:
         """The timing of the video, which is final once it has been read."""
-        width, height = self.size
-        return Timing(self.fps, self.start, self.duration, self.missing, width / height)
+        aspect_ratio = (self._probe.width or 0) / (self._probe.height or 1)
+        return Timing(self.fps, self.start, self.duration, self.missing, aspect_ratio, self.problem)
 
     @contextmanager
-    def _track(self) -> Iterator[tuple[Any, Any]]:
-        """Open the file, and yield its container and its main video stream."""
+    def _container(self) -> Iterator[tuple[InputContainer, Path]]:
+        """Open the file, and yield its container and its local path."""
         try:
             with (
                 local_video(self.path) as file,
                 av.open(f"file:{file}", options=READING_OPTIONS, metadata_errors="replace") as container,
             ):
-                track = main_stream(container)
-                track.codec_context.thread_type = "AUTO"
-                # A skipped frame occupies a thread without using it, so spare threads keep the cores busy.
-                track.codec_context.thread_count = (
-                    1 if self._num_threads == 1 else min(4 * self._num_threads, _MAX_DECODER_THREADS)
-                )
-                yield container, track
+                yield container, file
         except av.FFmpegError as error:
             raise UserError(f"{self.path}: undecodable: {error.strerror}.") from None
 
     @contextmanager
-    def open(self, fps: float | None = None) -> Iterator[Reader]:
-        """Yield a reader at the first frame, and keep the missing time that it finds.
-
-        Args:
-            fps: The rate at which the reader will be sampled, which lets the decoder skip unused frames.
-        """
-        source_fps = self._timing.fps or self.fps
-        is_needed = partial(is_sampled, source_fps=source_fps, fps=fps or source_fps)
-        with self._track() as (container, track):
-            reader = Reader.of_track(container, track, self._timing, self._probe.unused_bits, is_needed)
+    def open(self) -> Iterator[Reader]:
+        """Yield a reader at the first frame, and keep the missing time and the damage that it finds."""
+        with self._container() as (container, file):
+            scan = StreamScan(container, file)
+            reader = Reader.of_file(scan, self._timing, self._probe.unused_bits)
             yield reader
 
-        self.missing = [(round(self.start + start, 3), round(self.start + end, 3)) for start, end in reader.missing]
+            # Frames that were lost to a failing disk or to a lack of memory must not be cached as damage.
+            for error in scan.errors.values():
+                if is_transient(error, file):
+                    raise error
+            self.problem = reader.problem
 
-    def _options(self, frame_format: FrameFormat) -> DecodingOptions:
-        return DecodingOptions.of(self._probe.to_json(), frame_format, num_threads=self._num_threads)
+        self.missing = [(round(self.start + start, 3), round(self.start + end, 3)) for start, end in reader.missing]
 
     def planes(
         self, fps: float, frame_format: FrameFormat, first: int = 0
@@ -131,7 +124,7 @@ class VideoReader:
             first: The index of the frame to seek to, counted at ``fps``.
         """
         options = replace(
-            self._options(frame_format),
+            DecodingOptions.of(self._probe.to_json(), frame_format, num_threads=self._num_threads),
             fps=fps,
             min_fps=fps,
             keep_corrupt=True,
@@ -146,28 +139,23 @@ class VideoReader:
             for planes in raw:
                 count += 1
                 yield planes
-        self._set_duration(count, fps)
-
-    def _set_duration(self, count: int, fps: float) -> None:
         if count / fps < 0.98 * self.duration - 1:
             logger.warning(f"{self.path}: only {count / fps:.1f} of its {self.duration:.1f} s decode.")
-        # At a reduced rate, the header knows the end more exactly.
-        if abs(count - fps * self.duration) >= 1:
-            self.duration = count / fps
 
     def frames(self, fps: float, frame_format: FrameFormat) -> Generator[np.ndarray, None, None]:
         """Yield uint8 RGB frames (H, W, 3) at ``fps``, scaled as ``frame_format`` specifies."""
         count = 0
-        with self.open(fps) as reader:
-            scaling = frame_format.model_dump(include={"short_side", "square", "normalize_contrast"})
-            decoded = reader.planes(fps, **scaling)
+        with self.open() as reader:
+            decoded = reader.planes(fps, frame_format.short_side, frame_format.square, frame_format.normalize_contrast)
             # The background thread has to stop before the file is closed.
             with closing(_prefetch(decoded) if self._num_threads > 1 else decoded) as source:
                 for planes in source:
                     count += 1
                     yield to_rgb(planes)
 
-        self._set_duration(count, fps)
+        # At a reduced rate, the header knows the end more exactly.
+        if abs(count - fps * self.duration) >= 1:
+            self.duration = count / fps
 
 
 def _prefetch(items: Iterator[T]) -> Generator[T, None, None]:
@@ -177,14 +165,6 @@ def _prefetch(items: Iterator[T]) -> Generator[T, None, None]:
         while batch := pending.result():
             pending = pool.submit(list, itertools.islice(items, _PREFETCH_BATCH_SIZE))
             yield from batch
-
-
-def describe_missing(spans: Sequence[tuple[float, float]]) -> str:
-    """Describe spans of missing time in one sentence."""
-    total = sum(end - start for start, end in spans)
-    listed = ", ".join(f"{start:.1f} to {end:.1f} s" for start, end in spans[:3])
-    more = f" and {len(spans) - 3} more" if len(spans) > 3 else ""
-    return f"{total:.1f} s have no new image ({listed}{more}), and are left out as missing time."
 
 
 def _warn_of_slow_spans(video: VideoReader, spans: Sequence[tuple[float, float]]) -> None:

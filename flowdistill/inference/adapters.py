@@ -6,11 +6,9 @@ of which takes one view of the video.
 
 import itertools
 import math
-import tempfile
 from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Generator, Iterable, Iterator, Sequence
-from contextlib import closing
 from dataclasses import replace
 from functools import cached_property
 from pathlib import Path
@@ -22,8 +20,8 @@ from torch import Tensor
 
 from flowdistill.encoders.base import limited_threads
 from flowdistill.encoders.fitted_model import FusedModel
-from flowdistill.encoders.rows import Arrays, RowWriter, StoredRows, stack_rows
-from flowdistill.encoders.store import feature_attributes, find_features, read_timing, recording_footage
+from flowdistill.encoders.rows import Arrays, stack_rows
+from flowdistill.encoders.store import find_features, read_timing, recording_footage
 from flowdistill.frames.reader import MAX_MISSING_FRACTION, missing_fraction, to_rgb
 from flowdistill.frames.repeats import fill_repeats
 from flowdistill.frames.sliding_windows import Timing, VideoReader, read_windows
@@ -42,10 +40,9 @@ from flowdistill.inference.averaging import to_probabilities
 from flowdistill.inference.limits import Limits, VideoProperties
 from flowdistill.inference.prediction import Prediction
 from flowdistill.inference.timeline import Timeline
-from flowdistill.inference.timelines import frame_timeline
+from flowdistill.inference.timelines import cached_scores, frame_timeline
 from flowdistill.inference.video import Stream, newest
 from flowdistill.runs.layout import RunLayout
-from pipeline_lib.artifacts.checksums import digest
 from pipeline_lib.config.data import FrameFormat
 from pipeline_lib.config.experiments import EvalConfig
 from pipeline_lib.config.registry import eval_modalities, streams
@@ -54,7 +51,7 @@ from pipeline_lib.loading.batches import input_clip
 from pipeline_lib.loading.eval_clips import ProtocolClips
 from pipeline_lib.loading.index import ClipIndex
 from pipeline_lib.loading.sampling import DEFAULT_FPS, StoredVideo, clip_span, clip_stride
-from pipeline_lib.loading.training_clips import Range, TrainingClips
+from pipeline_lib.loading.training_clips import Range, TrainingClips, typical_fps
 from pipeline_lib.motion.base import MotionMethod, create_method
 from pipeline_lib.motion.in_memory import JpegFlow, memory_index
 from pipeline_lib.tasks.base import Forward, pooled_features, video_outputs
@@ -63,7 +60,6 @@ from pipeline_lib.tasks.flow_probe import task as flow_probe
 from pipeline_lib.tasks.flow_probe.head import FlowHead
 from pipeline_lib.tasks.flow_probe.scores import PredictedFlow
 from pipeline_lib.utils.errors import UserError
-from pipeline_lib.video.content import file_identity
 from pipeline_lib.video.in_memory import JpegVideo
 
 DELAY_STEPS = max(hmm.OFFSETS) + 2
@@ -123,6 +119,7 @@ class Adapter(ABC):
         classes: The class names, in the order of the model's outputs.
         device: The device that the model runs on.
         default_fps: The frame rate to assume for arrays and tensors.
+        thresholds: The decision threshold of each class, for a multi-label model.
         frame_format: The size, rate and JPEG quality of the frames that the model takes.
         training_clips: The duration, frame rate and shape of the training clips, as far as they are known.
         needs_contrast: Whether low-contrast frames make the model unreliable.
@@ -134,6 +131,7 @@ class Adapter(ABC):
     classes: tuple[str, ...]
     device: torch.device
     default_fps: float
+    thresholds: tuple[float, ...] | None
     frame_format: FrameFormat
     training_clips: TrainingClips
     needs_contrast = True
@@ -202,7 +200,10 @@ class ClipAdapter(Adapter):
         self.config = trained.config
         self.classes = trained.classes
         self.device = trained.device
-        self.default_fps = trained.config.frame_format.fps or trained.sampling.fps or DEFAULT_FPS
+        self.default_fps = (
+            typical_fps(self.training_clips) or self.frame_format.fps or trained.sampling.fps or DEFAULT_FPS
+        )
+        self.thresholds = (0.5,) * len(self.classes) if self.config.multi_label else None
 
     @cached_property
     def limits(self) -> Limits:
@@ -271,7 +272,6 @@ class ClipAdapter(Adapter):
             probabilities.mean(axis=0),
             num_clips=len(logits),
             num_frames=video.num_frames,
-            thresholds=(0.5,) * len(self.classes) if self.config.multi_label else None,
             clip_probabilities=probabilities,
         )
 
@@ -353,9 +353,10 @@ class ViewAdapter(Adapter):
         self.device = model.device
         self.config = model.config
         self.classes = model.config.classes
-        self.default_fps = model.config.fps
+        self.thresholds = model.config.thresholds
         self.frame_format = model.config.frame_format
         self.training_clips = {name: Range(*values) for name, values in model.config.training_clips.items()}
+        self.default_fps = typical_fps(self.training_clips) or model.config.fps
 
     @cached_property
     def limits(self) -> Limits:
@@ -410,7 +411,6 @@ class ViewAdapter(Adapter):
             outputs["scores"].astype(np.float64),
             num_clips=len(self.config.views),
             num_frames=num_frames,
-            thresholds=self.config.thresholds,
             unfamiliar=bool(outputs["familiarity"] < 0),
         )
 
@@ -450,12 +450,14 @@ class EventAdapter(ViewAdapter):
     def _prediction(self, outputs: Arrays, num_frames: int) -> Prediction:
         raise UserError(f"{self.name} finds events in recordings: use `predict --timeline`, or `timeline` in Python.")
 
+    def _read_windows(self, video: VideoReader, first: int = 0) -> Iterator[Arrays]:
+        config = self.config
+        return read_windows(video, config.frame_format, config.window, self.model.views, first, config.fps)
+
     def step_features(self, path: Path) -> Iterator[np.ndarray]:
         """Yield the float32 features (D,) that the heads receive at each step of a recording."""
-        video = VideoReader(path, self.num_threads)
-        config = self.config
-        names = [feature.name for feature in config.features] or list(self.model.heads.inputs)
-        windows = read_windows(video, config.frame_format, config.window, self.model.views, model_fps=config.fps)
+        names = [feature.name for feature in self.config.features] or list(self.model.heads.inputs)
+        windows = self._read_windows(VideoReader(path, self.num_threads))
         for features in self.model.encoders.encode_windows(windows):
             yield np.concatenate([features[name] for name in names], dtype=np.float32)
 
@@ -486,32 +488,18 @@ class EventAdapter(ViewAdapter):
             if sampling_fps(timing.fps) == sampling_fps(timing.fps, config.fps):
                 return stack_rows(scores), timing
 
-        video = VideoReader(path, self.num_threads)
-        key = digest([self.device.type, str(path.resolve()), file_identity(path)])
-        stored = StoredRows(cache / f"{key}.npz")
-        if not stored.is_complete:
-            writer = RowWriter(stored.path)
-            windows = read_windows(
-                video, config.frame_format, config.window, self.model.views, writer.num_rows, config.fps
-            )
-            for row in self._score(windows):
-                writer.append(row)
-            writer.finish(feature_attributes([], video.timing))
+        def score(video: VideoReader, first: int) -> Iterator[Arrays]:
+            return self._score(self._read_windows(video, first))
 
-        return stack_rows(list(stored.blocks(self.model.heads.outputs)), np.concatenate), read_timing(stored)
+        return cached_scores(VideoReader(path, self.num_threads), score, self.model.heads.outputs, cache)
 
-    def timeline(self, path: Path, cache: Path | None) -> Timeline:
-        """Compute the timeline of a recording.
-
-        Args:
-            path: The video file.
-            cache: A folder in which to cache the scores of finished windows. It must not be shared with another model.
-        """
+    def timeline(self, path: Path, cache: Path) -> Timeline:
+        """Compute the timeline of a recording, with a folder for its ``cached_scores``."""
         config = self.config
         # Without a backbone, the operations are so small that more threads would only take time from the decoder.
         num_threads = torch.get_num_threads() if self.config.backbone else 1
-        with tempfile.TemporaryDirectory() as temporary, limited_threads(num_threads):
-            rows, timing = self._score_recording(path, cache or Path(temporary))
+        with limited_threads(num_threads):
+            rows, timing = self._score_recording(path, cache)
 
         times = step_times(len(rows["scores"]), config.window)
         missing = [(start - timing.start, end - timing.start) for start, end in timing.missing]
@@ -520,16 +508,20 @@ class EventAdapter(ViewAdapter):
             frame_timeline(str(path), timing, self.classes, pair_times(len(times), config.window), decoded),
             multi_label=config.multi_label,
             point_classes=config.point_classes,
-            warning=self.limits.check(VideoProperties(None, timing.fps, timing.aspect_ratio)),
+            warning=self.limits.check(VideoProperties(None, timing.fps, timing.aspect_ratio, timing.problem)),
+            window=config.window,
         )
 
     def _score_stream(self, stream: Stream) -> Iterator[Arrays]:
         """Yield the scores of every step. Skipped windows get the scores of the next scored window."""
+        config = self.config
+        scaling = config.frame_format.model_dump(include={"short_side", "square", "normalize_contrast"})
+        fps = sampling_fps(stream.reader.fps, config.fps)
 
         def windows() -> Generator[tuple[int, Arrays], None, None]:
-            with closing(stream.frames):
-                frames = fill_repeats(map(to_rgb, stream.frames), stream.fps, lookahead=0)
-                yield from enumerate(sliding_views(frames, stream.fps, self.config.window, self.model.views))
+            frames = map(to_rgb, stream.reader.planes(fps, **scaling))
+            filled = fill_repeats(frames, fps, is_live=stream.is_live)
+            yield from enumerate(sliding_views(filled, fps, config.window, self.model.views))
 
         numbered, copy = itertools.tee(newest(windows(), _BACKLOG_STEPS) if stream.is_live else windows())
         scores = self._score(arrays for _, arrays in copy)
@@ -538,10 +530,10 @@ class EventAdapter(ViewAdapter):
             yield from itertools.repeat(row, index - previous)
             previous = index
 
-    def stream(self, stream: Stream, every: float) -> Iterator[Prediction]:
-        """Yield a prediction every ``every`` seconds. Each one lags ``DELAY_STEPS`` steps behind the newest window."""
+    def stream(self, stream: Stream, every: float | None) -> Iterator[Prediction]:
+        """Yield a prediction every ``every`` seconds, or every step. Each lags ``DELAY_STEPS`` behind the newest."""
         config = self.config
-        stride = max(1, round(every * STEPS_PER_WINDOW / config.window))
+        stride = max(1, round(every * STEPS_PER_WINDOW / config.window)) if every else 1
         history: deque[Arrays] = deque(maxlen=_HISTORY_STEPS)
 
         def predictions(step: int, count: int) -> Iterator[Prediction]:
@@ -549,8 +541,9 @@ class EventAdapter(ViewAdapter):
                 return
             times = step_times(len(history), config.window, first=count - len(history))
             second = float(times[step - count])
+            warning = self.limits.check(stream.properties())
             if any(start <= second < end for start, end in stream.missing):
-                yield Prediction.blank(self.classes, second)
+                yield Prediction.blank(self.classes, second, warning)
                 return
 
             probabilities, unfamiliar = self._decode(stack_rows(history), times, stream.missing)
@@ -560,11 +553,11 @@ class EventAdapter(ViewAdapter):
                 config.classes,
                 probabilities[[center - 1, center]].mean(axis=0, dtype=np.float64),
                 num_clips=len(config.views),
-                num_frames=round(config.window * stream.fps),
+                num_frames=round(config.window * stream.reader.fps),
                 second=second,
-                thresholds=config.thresholds,
+                thresholds=self.thresholds,
                 unfamiliar=bool(unfamiliar[center]),
-                warning=self.limits.check(stream.properties()),
+                warning=warning,
             )
 
         count = 0

@@ -10,7 +10,7 @@ import math
 import shutil
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing
-from functools import cache, partial
+from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -20,7 +20,7 @@ import torch
 from torch import Tensor
 
 from flowdistill.encoders.rows import RowWriter, StoredRows
-from flowdistill.frames.in_memory import FrameEncoder, stored_fps
+from flowdistill.frames.in_memory import encode_frames, stored_fps
 from flowdistill.frames.sliding_windows import VideoReader
 from flowdistill.frames.views import STEPS_PER_WINDOW, View, sample_views, slide
 from flowdistill.inference.adapters import Adapter, ClipAdapter, EventAdapter
@@ -89,8 +89,8 @@ def _converted(video: JpegVideo, source: FrameFormat, target: FrameFormat) -> Jp
     fps = stored_fps(video.fps, target)
     jpeg = video.jpeg
     if (source.short_side, source.square) != (target.short_side, target.square):
-        encode = FrameEncoder(video.height, video.width, target.model_copy(update={"normalize_contrast": False}))
-        jpeg = cache(lambda position: encode(video[position]))
+        scaling_only = target.model_copy(update={"fps": None, "normalize_contrast": False})
+        jpeg = encode_frames(video, video.fps, scaling_only).jpeg
     ratio = video.fps / fps
     last = video.num_frames - 1
     return JpegVideo(lambda k: jpeg(min(round(k * ratio), last)), int(last / ratio) + 1, fps, target.fps)

@@ -1,8 +1,10 @@
 """Run a trained model on video files, arrays of frames, long recordings and live streams."""
 
 import hashlib
+import itertools
 import logging
 import math
+import tempfile
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from functools import cache, partial
@@ -12,31 +14,34 @@ from typing import Any, Literal, TypeAlias
 import numpy as np
 import torch
 
-from flowdistill.frames.in_memory import encode_frames, read_file, to_uint8, warn_if_flat
-from flowdistill.frames.reader import MAX_MISSING_FRACTION, missing_fraction
-from flowdistill.frames.sliding_windows import VideoReader, describe_missing
+from flowdistill.encoders.rows import Arrays
+from flowdistill.frames.in_memory import encode_frames, read_file, stored_fps, to_uint8, warn_if_flat
+from flowdistill.frames.sliding_windows import VideoReader
 from flowdistill.frames.views import STEPS_PER_WINDOW
-from flowdistill.inference.adapters import Adapter, EventAdapter
+from flowdistill.inference.adapters import Adapter, EventAdapter, ViewAdapter
 from flowdistill.inference.averaging import average_members
-from flowdistill.inference.events import list_spans, total_seconds
+from flowdistill.inference.events import Span, list_spans, total_seconds
 from flowdistill.inference.export import LoadedWeights, export_model
 from flowdistill.inference.gradcam import GradCam, Over, grad_cam
-from flowdistill.inference.limits import Limits, VideoProperties, WarningSummary
+from flowdistill.inference.limits import SEPARATOR, Limits, VideoProperties, WarningSummary
 from flowdistill.inference.prediction import Prediction
 from flowdistill.inference.timeline import Timeline
-from flowdistill.inference.timelines import window_timeline
+from flowdistill.inference.timelines import WINDOW_COLUMNS, cached_scores, window_timeline
 from flowdistill.inference.video import (
     Source,
     Stream,
     Video,
     VideoFile,
+    Window,
     as_file,
-    check_fps,
+    check_source,
     is_file,
+    newest,
     open_stream,
     sliding_windows,
     video_name,
     watch,
+    without_secrets,
 )
 from pipeline_lib.artifacts.checksums import digest
 from pipeline_lib.artifacts.progress import Progress
@@ -58,6 +63,13 @@ def _warn(name: str, warning: str, unfamiliar: bool | None = None) -> None:
         logger.warning(str(summary))
 
 
+def _warn_of_spans(timeline: Timeline, spans: Sequence[Span], statement: str) -> None:
+    """Log how much of a timeline the spans cover, followed by a statement about them."""
+    if spans:
+        duration = f"{total_seconds(spans):.1f} of {timeline.seconds - timeline.start:.1f} s"
+        logger.warning(f"{timeline.video}: {duration} {statement} ({list_spans(spans)}).")
+
+
 class Predictor:
     """A trained model together with its preprocessing. Create one with :func:`flowdistill.load_model`.
 
@@ -65,8 +77,8 @@ class Predictor:
     file object; or it is a uint8 RGB array or tensor of shape (T, H, W, 3) or (T, 3, H, W). It is preprocessed in
     memory exactly as the training data was, including optical flow if the model needs it.
 
-    ``fps`` is the frame rate of an array or tensor. It defaults to the rate the model was trained at, or 25. A file
-    has its own rate, so passing ``fps`` with one is an error.
+    ``fps`` is the frame rate of an array or tensor. It defaults to the median rate of the training videos, or 25. A
+    file has its own rate, so passing ``fps`` with one is an error.
 
     Attributes:
         name: The model's name in messages.
@@ -79,6 +91,7 @@ class Predictor:
     def __init__(self, adapter: Adapter, num_threads: int = 1, weights: LoadedWeights | None = None) -> None:
         self._adapter = adapter
         self._weights = weights
+        self._thresholds = adapter.thresholds
         self.num_threads = num_threads
         self.path = weights.path if weights else None
         self.digest = hashlib.sha256(weights.content).hexdigest() if weights else ""
@@ -155,7 +168,7 @@ class Predictor:
             True
         """
         self.check_classifier(num_clips, num_crops)
-        check_fps(fps, is_file(video))
+        check_source(video, fps)
         if segment and not (is_file(video) and 0 <= segment[0] < segment[1] < math.inf):
             raise UserError(f"segment needs a video file, and times with 0 <= start < end; got {segment}.")
 
@@ -203,7 +216,7 @@ class Predictor:
 
     def _combine(self, predictions: Sequence[Prediction]) -> Prediction:
         """Combine the predictions of the members."""
-        return predictions[0]
+        return replace(predictions[0], thresholds=self._thresholds)
 
     def preprocess(self, video: Video, *, fps: float | None = None) -> torch.Tensor:
         """Convert a video to the input of :attr:`model`, including the optical flow if the network takes it.
@@ -250,7 +263,7 @@ class Predictor:
             every: For a clip classifier, the seconds between windows. Defaults to a quarter of a window.
             num_clips: As in :meth:`stream`.
             num_crops: As in :meth:`predict`.
-            cache: A folder in which an event detector caches finished windows, so that an interrupted call can resume.
+            cache: A folder in which to cache the scores of finished windows, so that an interrupted call can resume.
             warn: Whether to log the ``warning`` of the timeline.
 
         Raises:
@@ -263,90 +276,75 @@ class Predictor:
         """
         self.check_windows(window, every)
         protocols = [member.adapter.protocol(num_clips, num_crops) for member in self.members]
+        check_source(video)
         if not is_file(video):
             raise UserError("A timeline needs a video file. For frames, use `stream`.")
 
-        with as_file(video) as path:
+        key = digest([self.digest, self.device.type, window, every, num_clips, num_crops])[:16]
+        with as_file(video) as path, tempfile.TemporaryDirectory() as temporary:
+            folder = (cache or Path(temporary)) / key
             if isinstance(self._adapter, EventAdapter):
-                timeline = self._adapter.timeline(path, cache and cache / self.digest[:16])
+                timeline = self._adapter.timeline(path, folder)
             else:
-                timeline = self._window_timeline(path, protocols, window, every)
+                timeline = self._window_timeline(path, protocols, window, every, folder)
 
         if warn:
             _warn(timeline.video, timeline.warning)
-        if timeline.missing:
-            logger.warning(f"{timeline.video}: {describe_missing(timeline.missing)}")
-        spans = timeline.unfamiliar_spans
-        if spans:
-            duration = f"{total_seconds(spans):.0f} of {timeline.seconds - timeline.start:.0f} s"
-            logger.warning(
-                f"{timeline.video}: {duration} are unlike the training videos ({list_spans(spans)}), and are marked "
-                "as unfamiliar. Predictions there are unreliable."
-            )
-        return timeline
+        _warn_of_spans(timeline, timeline.missing, "have no new image, and are left out as missing time")
+        _warn_of_spans(timeline, timeline.unfamiliar_spans, "are unfamiliar, so their scores are unreliable")
+        return replace(timeline, model=self.name)
 
     def _window_timeline(
-        self, path: Path, protocols: Sequence[EvalConfig], window: float | None, every: float | None
+        self, path: Path, protocols: Sequence[EvalConfig], window: float | None, every: float | None, cache: Path
     ) -> Timeline:
         """Compute the timeline of a clip classifier."""
-        video = VideoReader(path, self.num_threads)
-        predictions = []
-        with video.open() as reader, Progress(path.name, math.ceil(video.duration) or 1, "seconds") as progress:
-            stream = Stream.of(reader, self._adapter.frame_format)
-            for prediction in self._classify_windows(stream, protocols, window, every, cover_all=True):
-                predictions.append(replace(prediction, clip_probabilities=None))
-                progress.advance(min(math.ceil(prediction.second or 0), progress.total) - progress.count)
-        return window_timeline(str(path), video.timing, predictions)
 
-    def _classify_windows(
-        self,
-        source: Stream,
-        protocols: Sequence[EvalConfig],
-        window: float | None,
-        every: float | None,
-        cover_all: bool = False,
-    ) -> Iterator[Prediction]:
-        """Yield a clip classifier's prediction for each sliding window.
+        def score(video: VideoReader, first: int) -> Iterator[Arrays]:
+            with video.open() as reader, Progress(path.name, math.ceil(video.duration) or 1, "seconds") as progress:
+                for frames in itertools.islice(self._windows(Stream(reader), window, every), first, None):
+                    prediction = self._classify_window(frames, protocols)
+                    values = frames.start, frames.end, prediction.probabilities, bool(prediction.unfamiliar)
+                    yield dict(zip(WINDOW_COLUMNS, map(np.asarray, values), strict=True))
+                    progress.advance(min(math.ceil(frames.end), progress.total) - progress.count)
 
-        Args:
-            source: The frames in the format of the first member.
-            protocols: The clips that each member takes from a window.
-            window: The window length in seconds, or None for the longest of the members' defaults.
-            every: Seconds between predictions, or None for a quarter of a window.
-            cover_all: Whether every frame should be part of a window, as in a timeline.
-        """
+        windows, timing = cached_scores(VideoReader(path, self.num_threads), score, WINDOW_COLUMNS, cache)
+        timeline = window_timeline(str(path), timing, self.classes, windows)
+        properties = VideoProperties(timeline.window, timing.fps, timing.aspect_ratio, timing.problem)
+        return replace(
+            timeline,
+            multi_label=self._thresholds is not None,
+            threshold=self._thresholds or timeline.threshold,
+            warning=self._limits.check(properties, is_window=True),
+            has_familiarity=any(isinstance(member.adapter, ViewAdapter) for member in self.members),
+        )
+
+    def _windows(self, stream: Stream, window: float | None, every: float | None) -> Iterator[Window]:
+        """Cut a file or a stream into the windows of a clip classifier. The arguments are those of :meth:`stream`."""
+        fps = stream.reader.fps
         adapters = [member.adapter for member in self.members]
-        streams = {source.frame_format: source}
-        for adapter in adapters:
-            if adapter.frame_format not in streams:
-                streams[adapter.frame_format] = source.fork(adapter.frame_format)
-
-        window = window or max(adapter.window(streams[adapter.frame_format].fps) for adapter in adapters)
-        by_rate = sorted(streams.values(), key=lambda stream: stream.fps)
-        slowest = by_rate[0]
-        length = max(1, round(window * slowest.fps))
-        step = max(1, round((every or window / STEPS_PER_WINDOW) * slowest.fps))
-        if cover_all and step > length:
+        window = window or max(adapter.window(stored_fps(fps, adapter.frame_format)) for adapter in adapters)
+        length = max(1, round(window * fps))
+        step = max(1, round((every or window / STEPS_PER_WINDOW) * fps))
+        if step > length:
             logger.warning(f"Windows of {window:.3g} s every {every:g} s leave gaps, in which actions can be missed.")
 
-        for videos, second in sliding_windows(by_rate, length, step, cover_all):
-            seconds = len(videos[slowest]) / slowest.fps
-            fraction = missing_fraction(slowest.missing, np.array([second - seconds / 2]), seconds)
-            if fraction.item() > MAX_MISSING_FRACTION:
-                yield Prediction.blank(self.classes, second)
-                continue
+        windows = sliding_windows(stream, [adapter.frame_format for adapter in adapters], length, step)
+        return newest(windows) if stream.is_live else windows
 
-            predictions = []
-            for adapter, protocol in zip(adapters, protocols, strict=True):
-                predictions.append(adapter.classify(videos[streams[adapter.frame_format]], protocol))
-            warning = self._limits.check(source.properties(seconds), is_window=True)
-            yield replace(self._combine(predictions), second=second, warning=warning)
+    def _classify_window(self, window: Window, protocols: Sequence[EvalConfig]) -> Prediction:
+        """Classify a window with the protocol of each member."""
+        if window.is_missing:
+            return Prediction.blank(self.classes, window.end)
+        predictions = []
+        for member, protocol in zip(self.members, protocols, strict=True):
+            predictions.append(member.adapter.classify(window.encode(member.adapter.frame_format), protocol))
+        return replace(self._combine(predictions), second=window.end)
 
     def stream(
         self,
         source: Source,
         *,
-        every: float = 1.0,
+        every: float | None = None,
         window: float | None = None,
         fps: float | None = None,
         num_clips: NumClips | None = None,
@@ -355,18 +353,19 @@ class Predictor:
     ) -> Iterator[Prediction]:
         """Classify a sliding window over a stream, in constant memory.
 
-        The first prediction comes once the window is full. A stream shorter than the window gives one prediction. If
+        The windows are those of :meth:`timeline`, and a clip classifier scores each as :meth:`predict` would score its
+        frames. The first prediction comes once the window is full, and the last window ends with the last frame. If
         the model cannot keep up with a camera or a network stream, windows are skipped, so it never falls behind.
 
         For an event detector, each prediction describes the time ``second`` and arrives 4.3 window lengths later, or
-        as few as 2.5 if the model does not use the ``activity`` encoder. Windows shorter than 1.33 s can add about 1 s.
-        Its predictions stay evenly spaced even if windows are skipped, because a skipped window gets the scores of the
-        next one.
+        as few as 2.5 if the model does not use the ``activity`` encoder. Windows shorter than 1.33 s can add about 1 s,
+        and any source other than a camera adds 1.5 s. The probabilities are smoothed without later windows, so they
+        can differ from a timeline's. A skipped window gets the scores of the next one, so no prediction is skipped.
 
         Args:
             source: ``camera:0``, a URL such as ``rtsp://host/path``, a video file, a pipe, or an iterable of uint8 RGB
                 arrays or tensors of one shape, (H, W, 3) or (3, H, W).
-            every: Seconds between predictions.
+            every: Seconds between predictions. Defaults to a quarter of a window.
             window: Seconds per prediction. Defaults to the span of a training clip.
             fps: Frame rate of an iterable of frames.
             num_clips: Number of uniformly spaced clips per window. Defaults to that of the evaluation.
@@ -381,27 +380,33 @@ class Predictor:
             >>> import numpy as np
             >>> from flowdistill import load_model
             >>> frames = (np.zeros((64, 64, 3), np.uint8) for _ in range(75))
-            >>> [prediction.second for prediction in load_model("d3d_demo").stream(frames, window=1, fps=25)]
+            >>> [prediction.second for prediction in load_model("d3d_demo").stream(frames, window=1, every=1, fps=25)]
             [1.0, 2.0, 3.0]
         """
-        if not 0 < every < math.inf:
+        if every is not None and not 0 < every < math.inf:
             raise UserError(f"every must be a positive number of seconds, got {every}.")
         self.check_windows(window)
-        check_fps(fps, is_file(source))
+        check_source(source, fps)
         protocols = [member.adapter.protocol(num_clips, num_crops) for member in self.members]
-        warn_once = cache(_warn)
+        name = without_secrets(video_name(source)) if isinstance(source, str | Path) else "The stream"
+        warn_once = cache(partial(_warn, name))
+
+        def classify(stream: Stream) -> Iterator[Prediction]:
+            for frames in self._windows(stream, window, every):
+                warning = self._limits.check(stream.properties(frames.end - frames.start), is_window=True)
+                yield replace(self._classify_window(frames, protocols), warning=warning)
 
         def predict(stream: Stream) -> Iterator[Prediction]:
-            if isinstance(self._adapter, EventAdapter):
-                predictions = self._adapter.stream(stream, every)
-            else:
-                predictions = self._classify_windows(stream, protocols, window, every)
-            for prediction in predictions:
-                warn_once("The stream", prediction.warning)
+            adapter = self._adapter
+            for prediction in adapter.stream(stream, every) if isinstance(adapter, EventAdapter) else classify(stream):
+                for warning in prediction.warning.split(SEPARATOR):
+                    warn_once(warning)
                 yield prediction
+            # The last prediction may have been made before the end of the file.
+            warn_once(stream.properties().damage)
 
-        connect = partial(open_stream, source, fps or self._default_fps, self._adapter.frame_format)
-        return watch(connect, predict, Prediction.blank(self.classes), every, reconnect)
+        connect = partial(open_stream, source, fps or self._default_fps)
+        return watch(connect, predict, Prediction.blank(self.classes), every or 1.0, reconnect)
 
     def features(
         self,
@@ -550,7 +555,7 @@ class Predictor:
         self, adapters: Sequence[Adapter], video: Video, fps: float | None, segment: tuple[float, float] | None = None
     ) -> list[JpegVideo]:
         """Convert a video to the frame format of each model. Models with the same format share the frames."""
-        check_fps(fps, is_file(video))
+        check_source(video, fps)
         if not is_file(video):
             fps = fps or self._default_fps
             encode = cache(partial(encode_frames, to_uint8(video), fps))
@@ -588,6 +593,9 @@ class EnsemblePredictor(Predictor):
         self.ensemble = ensemble
         self.name = ensemble.name
         self.digest = digest([ensemble.model_dump(mode="json"), *(member.digest for member in members)])
+        thresholds = [member.adapter.thresholds for member in members if member.adapter.thresholds]
+        if thresholds:
+            self._thresholds = tuple(np.average(thresholds, axis=0, weights=ensemble.weights).tolist())
 
     @property
     def members(self) -> tuple[Predictor, ...]:
@@ -610,13 +618,12 @@ class EnsemblePredictor(Predictor):
             member.probabilities[None] if member.clip_probabilities is None else member.clip_probabilities
             for member in predictions
         ]
-        thresholds = [member.thresholds for member in predictions if member.thresholds]
         return replace(
             predictions[0],
             probabilities=average_members(
                 by_member, weights, self.ensemble.average, self.ensemble.per_view, multi_label
             ),
-            thresholds=tuple(np.average(thresholds, axis=0, weights=weights).tolist()) if thresholds else None,
+            thresholds=self._thresholds,
             unfamiliar=max(
                 (member.unfamiliar for member in predictions if member.unfamiliar is not None), default=None
             ),

@@ -1,19 +1,43 @@
-"""Turn the scores of sliding windows into timelines with one row per frame."""
+"""Cache the scores of sliding windows, and turn them into timelines with one row per frame."""
 
 import itertools
-from collections.abc import Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
+from pathlib import Path
 
 import numpy as np
 
-from flowdistill.frames.durations import is_damaged
-from flowdistill.frames.reader import MIN_GAP_SECONDS
-from flowdistill.frames.sliding_windows import Timing
+from flowdistill.encoders.rows import Arrays, RowWriter, StoredRows, stack_rows
+from flowdistill.encoders.store import feature_attributes, read_timing
+from flowdistill.frames.sliding_windows import Timing, VideoReader
 from flowdistill.inference.events import Span
-from flowdistill.inference.limits import SEPARATOR
-from flowdistill.inference.prediction import Prediction
 from flowdistill.inference.timeline import Timeline
+from pipeline_lib.artifacts.checksums import digest
 from pipeline_lib.utils.errors import UserError
+from pipeline_lib.video.content import file_identity
+
+WINDOW_COLUMNS = ("start", "end", "probabilities", "unfamiliar")
+"""The arrays that describe a window of a clip classifier. The probabilities are NaN in missing time."""
+
+
+def cached_scores(
+    video: VideoReader, score: Callable[[VideoReader, int], Iterable[Arrays]], names: Sequence[str], cache: Path
+) -> tuple[Arrays, Timing]:
+    """Score the windows of a video that a cache lacks, and return the scores of all windows and the video's timing.
+
+    Args:
+        video: The video.
+        score: Reads a video to its end, and yields the arrays of each window from a given index on.
+        names: The names of these arrays.
+        cache: A folder that only this model uses, and only with these settings.
+    """
+    stored = StoredRows(cache / f"{digest([str(video.path.resolve()), file_identity(video.path)])[:32]}.npz")
+    if not stored.is_complete:
+        writer = RowWriter(stored.path)
+        for row in score(video, writer.num_rows):
+            writer.append(row)
+        writer.finish(feature_attributes([], video.timing))
+    return stack_rows(list(stored.blocks(names)), np.concatenate), read_timing(stored)
 
 
 def frame_timeline(
@@ -38,20 +62,7 @@ def frame_timeline(
     return replace(timeline, unfamiliar=timeline.unfamiliar & ~timeline.is_missing)
 
 
-def _early_end(video: str, timing: Timing, end: float) -> str:
-    """Describe a damaged video whose frames stop at ``end`` seconds, before its header says. Else return ""."""
-    for start, stop in reversed(timing.missing):
-        if stop - timing.start > end - MIN_GAP_SECONDS:
-            end = min(end, start - timing.start)
-    if timing.duration - end < 2 * MIN_GAP_SECONDS:
-        return ""
-    # The header's duration includes the sound, which can outlast the frames of an intact file.
-    if not is_damaged(video):
-        return ""
-    return f"ends early: it has no new image after {end:.1f} of its {timing.duration:.1f} s"
-
-
-def window_timeline(video: str, timing: Timing, predictions: Sequence[Prediction]) -> Timeline:
+def window_timeline(video: str, timing: Timing, classes: tuple[str, ...], windows: Arrays) -> Timeline:
     """Average a clip classifier's probabilities over all windows that contain each moment.
 
     A window that straddles two actions often gets a third class, which would otherwise become a brief event.
@@ -59,40 +70,27 @@ def window_timeline(video: str, timing: Timing, predictions: Sequence[Prediction
     Args:
         video: The path of the video.
         timing: Its frame rate and missing time.
-        predictions: Windows of equal length, which reach from the first frame to the last.
+        classes: The class names.
+        windows: The ``WINDOW_COLUMNS`` of windows of equal length, which reach from the first frame to the last.
     """
-    scored = [prediction for prediction in predictions if not prediction.missing]
-    if not scored:
-        raise UserError(f"{video}: too many frames are missing to classify any window.")
-
-    window, end = predictions[0].second, predictions[-1].second
-    assert window is not None and end is not None
-    warnings = [scored[0].warning, _early_end(video, timing, end)]
-    # The header is more exact than resampled frames, unless it is missing or wrong.
-    if abs(timing.duration - end) > window / 2:
-        timing = timing._replace(duration=end)
-
-    first = scored[0]
-    multi_label = first.thresholds is not None
-    ends = np.array([prediction.second for prediction in scored])
-    edges = np.unique(np.round([ends - window, ends], 6))
+    is_scored = ~np.isnan(windows["probabilities"][:, 0])
+    if not is_scored.any():
+        raise UserError(f"{video}: too many frames are missing to classify any window. {timing.problem}".rstrip())
+    scored = {name: values[is_scored] for name, values in windows.items()}
+    edges = np.unique([scored["start"], scored["end"]])
 
     times = []
     probabilities = []
     unfamiliar = []
-    for second in (edges[:-1] + edges[1:]) / 2:
-        covering = scored[slice(*np.searchsorted(ends, [second, second + window]))]
-        if not covering:
-            continue
-        times.append(second)
-        probabilities.append(np.mean([prediction.probabilities for prediction in covering], axis=0))
-        unfamiliar.append(np.mean([bool(prediction.unfamiliar) for prediction in covering]) > 0.5)
+    for middle in (edges[:-1] + edges[1:]) / 2:
+        covering = slice(np.searchsorted(scored["end"], middle), np.searchsorted(scored["start"], middle))
+        if covering.start < covering.stop:
+            times.append(middle)
+            probabilities.append(scored["probabilities"][covering].mean(axis=0))
+            unfamiliar.append(scored["unfamiliar"][covering].mean() > 0.5)
 
+    # The header's duration includes the sound, which can outlast the frames.
+    timing = timing._replace(duration=float(windows["end"][-1]))
     rows = np.array(probabilities, np.float32), np.array(unfamiliar)
-    return replace(
-        frame_timeline(video, timing, first.classes, np.array(times), rows),
-        multi_label=multi_label,
-        threshold=first.thresholds or Timeline.threshold,
-        warning=SEPARATOR.join(filter(None, warnings)),
-        has_familiarity=first.unfamiliar is not None,
-    )
+    timeline = frame_timeline(video, timing, classes, np.array(times), rows)
+    return replace(timeline, window=float(windows["end"][0]))

@@ -3,9 +3,7 @@
 Streams are cut into windows in constant memory.
 """
 
-import copy
 import io
-import itertools
 import logging
 import math
 import os
@@ -17,17 +15,26 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
-from contextlib import AbstractContextManager, ExitStack, closing, contextmanager, nullcontext, suppress
+from contextlib import AbstractContextManager, closing, contextmanager, nullcontext, suppress
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
+from functools import cache
 from pathlib import Path
 from typing import Any, BinaryIO, NamedTuple, TypeAlias, TypeVar
 
 import av
-import simplejpeg
+import cv2
+import numpy as np
 
-from flowdistill.frames.in_memory import Frames, stored_fps, to_uint8
-from flowdistill.frames.reader import MAX_MPEG_GAP_SECONDS, Reader, TimedFrame, intact_frames
+from flowdistill.frames.in_memory import ClipEncoder, Frames, to_uint8, to_video_frame
+from flowdistill.frames.reader import (
+    MAX_MISSING_FRACTION,
+    MAX_MPEG_GAP_SECONDS,
+    Reader,
+    TimedFrame,
+    intact_frames,
+    missing_fraction,
+)
 from flowdistill.frames.sliding_windows import VideoReader
 from flowdistill.inference.limits import VideoProperties
 from flowdistill.inference.prediction import Prediction
@@ -36,10 +43,11 @@ from pipeline_lib.loading.sampling import DEFAULT_FPS
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.platforms import find_webcam
 from pipeline_lib.utils.storage import as_path
+from pipeline_lib.video.corruption import TAIL_BYTES
 from pipeline_lib.video.ffmpeg import FORMATS, PROTOCOLS
-from pipeline_lib.video.frame_filters import Planes
 from pipeline_lib.video.in_memory import JpegVideo
-from pipeline_lib.video.timing import FrameRate, VideoError, main_stream, video_streams
+from pipeline_lib.video.scan import StreamScan
+from pipeline_lib.video.timing import FrameRate, VideoError
 
 logger = logging.getLogger(__name__)
 
@@ -67,30 +75,29 @@ class _Connection:
         error: The error that ended the stream, or an empty string.
     """
 
-    def __init__(self, container: Any, max_jump: float) -> None:
-        if not video_streams(container):
-            container.close()
-            raise VideoError("it has no video")
-        track = main_stream(container)
+    def __init__(self, container: Any, max_jump: float, tail: bytearray | None = None) -> None:
+        scan = StreamScan(container, None, tail=tail)
+        track = scan.stream
         self.is_live = container.duration is None and (container.size or 0) <= 0
         self.error = ""
 
         rates = (float(rate) for rate in (track.average_rate, track.guessed_rate) if rate and rate <= _MAX_CAMERA_FPS)
         fps = next(rates, DEFAULT_FPS)
         self._starts: deque[float] = deque(maxlen=math.ceil(10 * fps))
-        aspect = float(track.sample_aspect_ratio or 1)
         # Cameras lower their frame rate in the dark, so the rate is treated as variable.
-        self.reader = Reader(self._frames(container, track, fps, max_jump), FrameRate(fps, min_fps=fps), aspect)
+        self.reader = Reader(intact_frames(scan, fps, max_jump), FrameRate(fps, min_fps=fps), scan)
+        self.reader.frames = self._timed(self.reader.frames, container, scan)
 
-    def _frames(self, container: Any, track: Any, fps: float, max_jump: float) -> Iterator[TimedFrame]:
+    def _timed(self, frames: Iterable[TimedFrame], container: Any, scan: StreamScan) -> Iterator[TimedFrame]:
         with container:
-            try:
-                for second, frame in intact_frames(container, track, fps, max_jump):
-                    self._starts.append(time.time() - second)
-                    yield second, frame
-            except av.FFmpegError as error:
-                # Ending normally lets a model finish the frames that did arrive.
-                self.error = "timed out" if isinstance(error, av.ExitError) else str(error.strerror)
+            for second, frame in frames:
+                self._starts.append(time.time() - second)
+                yield second, frame
+
+        # Ending normally lets a model finish the frames that did arrive. Invalid data is damage, not a lost connection.
+        error = scan.demuxer_error
+        if error and not isinstance(error, av.InvalidDataError):
+            self.error = "timed out" if isinstance(error, av.ExitError) else str(error.strerror)
 
     @property
     def start_time(self) -> float:
@@ -98,43 +105,24 @@ class _Connection:
         return min(self._starts.copy())
 
 
-@dataclass(frozen=True, eq=False)
+@dataclass(frozen=True)
 class Stream:
-    """The frames of a source in a model's frame format.
+    """An open source of frames.
 
     Attributes:
-        frames: Evenly spaced frames.
-        fps: The frame rate of ``frames``.
-        frame_format: The frame format of ``frames``.
-        reader: The decoder, which tracks the frame size and the missing time.
+        reader: The decoder, which tracks the frame size, the missing time and any damage.
         is_live: Whether the source keeps producing frames while it is not being read.
         connection: The open connection, if the source is a camera, a network stream or a pipe.
     """
 
-    frames: Generator[Planes, None, None]
-    fps: float
-    frame_format: FrameFormat
     reader: Reader
     is_live: bool = False
     connection: _Connection | None = None
 
-    @classmethod
-    def of(cls, reader: Reader, frame_format: FrameFormat) -> "Stream":
-        """Start to decode a source in a model's frame format."""
-        fps = stored_fps(reader.fps, frame_format)
-        scaling = frame_format.model_dump(include={"short_side", "square", "normalize_contrast"})
-        return cls(reader.planes(fps, **scaling), fps, frame_format, reader)
-
-    def fork(self, frame_format: FrameFormat) -> "Stream":
-        """Convert the same decoded frames to a second format. Neither stream may be read far ahead of the other."""
-        reader = copy.copy(self.reader)
-        self.reader.frames, reader.frames = itertools.tee(self.reader.frames)
-        return replace(Stream.of(reader, frame_format), is_live=self.is_live)
-
     def properties(self, seconds: float | None = None) -> VideoProperties:
-        """Describe a window as it was before resampling and scaling."""
-        width, height = self.reader.size
-        return VideoProperties(seconds, self.reader.fps, width / height)
+        """Describe a window as it was before resampling and scaling. Damage to a live stream is only missing time."""
+        width, height = self.reader.display.size
+        return VideoProperties(seconds, self.reader.fps, width / height, "" if self.is_live else self.reader.problem)
 
     @property
     def missing(self) -> list[tuple[float, float]]:
@@ -147,10 +135,19 @@ class Stream:
 
 
 class Window(NamedTuple):
-    """Consecutive frames of each stream, which end ``second`` seconds after the start."""
+    """Consecutive frames of a stream.
 
-    videos: dict[Stream, JpegVideo]
-    second: float
+    Attributes:
+        start: Seconds from the first frame of the stream to that of the window.
+        end: Seconds to the end of its last frame.
+        is_missing: Whether too much of it is missing time to classify it.
+        encode: Converts the window to one of the frame formats.
+    """
+
+    start: float
+    end: float
+    is_missing: bool
+    encode: Callable[[FrameFormat], JpegVideo]
 
 
 def _local_time(unix_time: float) -> datetime:
@@ -177,9 +174,14 @@ def video_name(video: object) -> str:
     return str(video) if isinstance(video, str | os.PathLike) else "The video"
 
 
-def check_fps(fps: float | None, has_own_rate: bool) -> None:
-    """Raise ``UserError`` if ``fps`` is not positive, or is given for a source with its own frame rate."""
-    if fps is not None and has_own_rate:
+def check_source(video: object, fps: float | None = None) -> None:
+    """Raise ``UserError`` for a camera in the style of OpenCV, or if ``fps`` is invalid or does not apply."""
+    if isinstance(video, int | cv2.VideoCapture):
+        raise UserError(
+            'A camera number or a cv2.VideoCapture cannot be read. Pass "camera:0" for the first webcam, a URL or a '
+            "path to `stream`, or pass an iterable of RGB frames (OpenCV returns BGR) with their `fps`."
+        )
+    if fps is not None and is_file(video):
         raise UserError("fps applies only to arrays and tensors; a file or a camera has its own frame rate.")
     if fps is not None and not 0 < fps < math.inf:
         raise UserError(f"fps must be positive, got {fps}.")
@@ -207,35 +209,29 @@ def as_file(video: Any) -> Iterator[Path]:
 
 
 @contextmanager
-def open_stream(source: Any, fps: float, frame_format: FrameFormat) -> Iterator[Stream]:
+def open_stream(source: Any, fps: float) -> Iterator[Stream]:
     """Open a source as a ``Stream``.
 
     Args:
         source: A video file, a camera address, a pipe or an iterable of frames.
         fps: The frame rate, which is used only for an iterable of frames.
-        frame_format: The frame size and the maximum frame rate.
 
     Raises:
         StreamError: If the connection cannot be opened. Also raised on exit if the connection was interrupted.
     """
-
-    def stream(reader: Reader, connection: _Connection | None = None) -> Stream:
-        is_live = is_camera(source) and connection is not None and connection.is_live
-        return replace(Stream.of(reader, frame_format), is_live=is_live, connection=connection)
-
     name = without_secrets(source) if is_camera(source) else "the stream"
     is_pipe = hasattr(source, "read") and not (hasattr(source, "seekable") and source.seekable())
     try:
         if is_camera(source) or is_pipe:
             with _open_pipe(source) if is_pipe else nullcontext(_open_camera(source)) as connection:
-                yield stream(connection.reader, connection)
+                yield Stream(connection.reader, is_camera(source) and connection.is_live, connection)
             if connection.error:
                 raise StreamError(f"{name} was interrupted ({connection.error}).")
         elif is_file(source):
             with as_file(source) as path, VideoReader(path, 1).open() as reader:
-                yield stream(reader)
+                yield Stream(reader)
         else:
-            yield stream(Reader(_timed_frames(source, fps), FrameRate(fps)))
+            yield Stream(Reader(_timed_frames(source, fps), FrameRate(fps)))
     except VideoError as error:
         raise UserError(f"{name}: {error}.") from None
 
@@ -247,8 +243,7 @@ def _timed_frames(frames: Iterable[Frames], fps: float) -> Iterator[TimedFrame]:
         shape = shape or frame.shape
         if frame.shape != shape:
             raise UserError(f"frame {position} has shape {frame.shape}, but the stream started with {shape}.")
-        # The caller may reuse its buffer.
-        yield position / fps, av.VideoFrame.from_numpy_buffer(frame.copy(), format="rgb24")
+        yield position / fps, to_video_frame(frame)
 
 
 class _StreamInput:
@@ -258,14 +253,18 @@ class _StreamInput:
         # `read` would wait for a whole chunk.
         self._read: Callable[[int], bytes] = getattr(source, "read1", source.read)
         self.error: BaseException | None = None
+        self.tail = bytearray()
 
     def read(self, size: int) -> bytes:
         """Return at most ``size`` bytes, and none after an exception."""
         try:
-            return b"" if self.error else self._read(size)
+            chunk = b"" if self.error else self._read(size)
+            self.tail += chunk
         except (Exception, KeyboardInterrupt) as error:
             self.error = error
             return b""
+        del self.tail[:-TAIL_BYTES]
+        return chunk
 
 
 @contextmanager
@@ -274,11 +273,13 @@ def _open_pipe(source: Any) -> Iterator[_Connection]:
     pipe = _StreamInput(source)
     options = {"protocol_whitelist": PROTOCOLS, "format_whitelist": FORMATS}
     try:
-        connection = _Connection(av.open(pipe, "r", options=options, metadata_errors="replace"), MAX_MPEG_GAP_SECONDS)
+        container = av.open(pipe, "r", options=options, metadata_errors="replace")
+        connection = _Connection(container, MAX_MPEG_GAP_SECONDS, pipe.tail)
     except (av.FFmpegError, VideoError):
+        # A copied stream would lose its rotation, and NUT would lose the color space.
         raise pipe.error or StreamError(
             "the stream: not a video that can be read without seeking. Convert it, for example: "
-            "ffmpeg -i VIDEO -c copy -f nut - | flowdistill predict MODEL -"
+            "ffmpeg -i VIDEO -an -c:v ffvhuff -f matroska - | flowdistill predict MODEL -"
         ) from None
     yield connection
     if isinstance(pipe.error, KeyboardInterrupt):
@@ -327,7 +328,7 @@ def watch(
 
     Args:
         connect: Opens the stream.
-        predict: Yields the predictions for one connection, with times relative to the start of that connection.
+        predict: Yields the predictions for one connection, with times relative to its first frame.
         blank: The ``missing`` prediction that is repeated during an outage.
         every: Seconds between predictions during an outage.
         reconnect: The longest outage to wait for, in seconds.
@@ -360,7 +361,8 @@ def watch(
                         logger.warning(f"Reconnected to the stream at {moment:%F %T}.")
                         offset = max(moment.timestamp() - origin, latest + every / 2) - prediction.second
                         yield from outage(offset + prediction.second)
-                    offset = offset or 0.0
+                    if offset is None:
+                        offset = 0.0 if stream.is_live else stream.reader.start
                     latest = offset + prediction.second
                     origin = moment.timestamp() - latest if moment and stream.is_live else None
                     lost_at = None
@@ -384,55 +386,44 @@ def watch(
         backoff = min(2 * backoff, _MAX_BACKOFF_SECONDS)
 
 
-def sliding_windows(streams: Sequence[Stream], length: int, step: int, cover_end: bool = False) -> Iterator[Window]:
-    """Yield sliding windows of ``length`` frames with a stride of ``step``.
+def sliding_windows(
+    stream: Stream, formats: Sequence[FrameFormat], length: int, step: int
+) -> Generator[Window, None, None]:
+    """Yield sliding windows, each of which is converted exactly as a video of only its frames would be.
 
-    A stream that is shorter than ``length`` yields a single, shorter window. If the caller cannot keep up with a live
-    stream, windows are skipped so that the latency stays bounded.
+    The last window ends with the last frame. A stream that is shorter than ``length`` yields a single, shorter window.
 
     Args:
-        streams: The open source in one or more frame formats, starting with the lowest frame rate.
-        length: Frames of the first stream per window.
-        step: Frames of the first stream between two windows.
-        cover_end: Whether to add a window that ends with the last frame, if the stride would leave frames over.
+        stream: The open source.
+        formats: The frame formats that the windows can be encoded in.
+        length: Frames of the source per window.
+        step: Frames of the source between two windows.
     """
-    windows = _all_windows(streams, length, step, cover_end)
-    return newest(windows) if streams[0].is_live else windows
+    reader = stream.reader
+    encoders = {frame_format: ClipEncoder(reader.display, reader.fps, frame_format) for frame_format in formats}
+    recent: deque[dict[FrameFormat, av.VideoFrame]] = deque(maxlen=length)
 
+    def window(count: int) -> Window:
+        frames = list(recent)
+        start = (count - len(frames)) / reader.fps
+        end = count / reader.fps
+        fraction = missing_fraction(stream.missing, np.array([(start + end) / 2]), end - start).item()
 
-def _jpegs_per_tick(stream: Stream, ticks_per_second: float) -> Iterator[list[bytes]]:
-    """Encode a stream, and group its frames by the ticks of a slower clock."""
-    quality = stream.frame_format.jpeg_quality
-    ratio = stream.fps / ticks_per_second
-    for tick in itertools.count():
-        frames = list(itertools.islice(stream.frames, math.ceil((tick + 1) * ratio) - math.ceil(tick * ratio)))
-        if not frames:
-            return
-        yield [simplejpeg.encode_jpeg_yuv_planes(*planes, quality) for planes in frames]
+        def encode(frame_format: FrameFormat) -> JpegVideo:
+            return encoders[frame_format].encode(lambda position: frames[position][frame_format], len(frames))
 
+        return Window(start, end, fraction > MAX_MISSING_FRACTION, cache(encode))
 
-def _all_windows(streams: Sequence[Stream], length: int, step: int, cover_end: bool) -> Generator[Window, None, None]:
-    fps = streams[0].fps
-    all_ticks = zip(*(_jpegs_per_tick(stream, fps) for stream in streams), strict=False)
-    recent: deque[tuple[list[bytes], ...]] = deque(maxlen=length)
-
-    def window(end: int) -> Window:
-        videos = {}
-        for position, stream in enumerate(streams):
-            jpegs = [jpeg for tick in recent for jpeg in tick[position]]
-            videos[stream] = JpegVideo.from_jpegs(jpegs, stream.fps, stream.frame_format.fps)
-        return Window(videos, end / fps)
-
-    with ExitStack() as stack:
-        for stream in streams:
-            stack.callback(stream.frames.close)
-        count = 0
-        for count, tick in enumerate(all_ticks, 1):
-            recent.append(tick)
-            if count >= length and (count - length) % step == 0:
-                yield window(count)
-        if recent and (count < length or (cover_end and (count - length) % step)):
+    # The reader looks for missing time in frames of the first format.
+    first = encoders[formats[0]]
+    finish = first.finisher()
+    count = 0
+    for count, (frame, _) in enumerate(reader.resample(reader.fps, lambda frame: finish(first.scale(frame))), 1):
+        recent.append({frame_format: encoder.scale(frame) for frame_format, encoder in encoders.items()})
+        if count >= length and (count - length) % step == 0:
             yield window(count)
+    if count < length or (count - length) % step:
+        yield window(count)
 
 
 def newest(windows: Generator[T, None, None], backlog: int = 1) -> Iterator[T]:

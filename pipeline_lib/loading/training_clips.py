@@ -27,7 +27,7 @@ class Range(NamedTuple):
 
 
 TrainingClips: TypeAlias = Mapping[str, Range]
-"""The range of each of the ``PROPERTIES`` that is known."""
+"""The range of each of the ``PROPERTIES`` that is known. ``source_fps`` is the rate before resampling."""
 
 
 def summarize_clips(seconds: ArrayLike, fps: ArrayLike, aspect_ratio: ArrayLike) -> dict[str, Range]:
@@ -40,6 +40,18 @@ def summarize_clips(seconds: ArrayLike, fps: ArrayLike, aspect_ratio: ArrayLike)
             low, high = np.percentile(values, [2, 98], method="nearest")
             ranges[name] = Range(*np.round([low, np.median(values), high], 6).tolist())
     return ranges
+
+
+def source_rates(fps: ArrayLike) -> dict[str, Range]:
+    """Summarize the frame rates (N,) of the original videos, if any are known, under the name ``source_fps``."""
+    ranges = summarize_clips([], fps, [])
+    return {"source_fps": ranges["fps"]} if ranges else {}
+
+
+def typical_fps(clips: TrainingClips) -> float | None:
+    """Return the median frame rate of the training videos, before resampling if that is known."""
+    rates = clips.get("source_fps") or clips.get("fps")
+    return rates.median if rates else None
 
 
 def summarize_index(index: "ClipIndex") -> dict[str, Range]:
@@ -56,4 +68,5 @@ def summarize_manifest(path: Path, split: int) -> dict[str, Range]:
     videos = read_table(path, columns).to_pandas().reindex(columns=columns)
     videos = videos[(videos[subset] == "train") & (videos["status"] == "accepted")]
     seconds = (videos["end"] - videos["start"]).fillna(videos["num_frames"] / videos["fps"])
-    return summarize_clips(seconds, videos["fps"], videos["width"] / videos["height"])
+    ranges = summarize_clips(seconds, videos["fps"], videos["width"] / videos["height"])
+    return ranges | source_rates(videos["fps"])

@@ -39,7 +39,7 @@ from pipeline_lib.config.root import Hardware
 from pipeline_lib.config.stage_modules import TEACHER, training_modules
 from pipeline_lib.loading.index import ClipIndex
 from pipeline_lib.loading.sampling import INITIALIZATION, generator
-from pipeline_lib.loading.training_clips import summarize_index
+from pipeline_lib.loading.training_clips import summarize_index, summarize_manifest
 from pipeline_lib.models import batch_norm
 from pipeline_lib.models.base import TwoStreams, VideoNetwork
 from pipeline_lib.models.build import autocast_dtype, build_network, to_device
@@ -358,7 +358,8 @@ def _build_trainer(
     # Only rank 0 has looked up the job in the ledger.
     version = str(ranks.broadcast_object(stage.record["digest"]))
     origin = {"run": spec.run, "structure": spec.structure}
-    checkpoints = Checkpoints(output / "checkpoints", version, recipe.keep_checkpoints, origin, _metadata(spec, index))
+    metadata = _metadata(spec, index, stage)
+    checkpoints = Checkpoints(output / "checkpoints", version, recipe.keep_checkpoints, origin, metadata)
     if ranks.is_main:
         claim(checkpoints.folder, checkpoints.digest)
     ranks.barrier()
@@ -496,13 +497,18 @@ def _pretrained_classes(spec: TrainingSpec, layout: Layout, classes: Sequence[st
     return list(classes)
 
 
-def _metadata(spec: TrainingSpec, index: ClipIndex) -> dict[str, Any]:
+def _metadata(spec: TrainingSpec, index: ClipIndex, stage: Stage) -> dict[str, Any]:
     """Describe a model and its training, for its weights file and its checkpoints."""
     config = InferenceConfig.from_training(spec, index.classes, index.frame_format)
+
+    # The stored frames may have been resampled, so only the manifest knows the frame rates of the videos.
+    layout = Layout.above(stage.output)
+    manifest = layout.manifest(spec.dataset) if layout else None
+    original = summarize_manifest(manifest, spec.split) if manifest and manifest.is_file() else {}
     return {
         "specification": spec.model_dump(mode="json"),
         "config": config.model_dump(mode="json"),
-        "training_clips": summarize_index(index),
+        "training_clips": original | summarize_index(index),
     }
 
 
@@ -520,7 +526,7 @@ def _finish(
     spec_path = stage.output.with_name(SPECIFICATION)
     write_json(spec_path, spec.model_dump(mode="json"))
     write_bytes(log_path, log)
-    metadata = _metadata(spec, index) | {"provenance": stage.record | companion_digests([log_path, spec_path])}
+    metadata = _metadata(spec, index, stage) | {"provenance": stage.record | companion_digests([log_path, spec_path])}
     save_weights(stage.output, network.state_dict(), metadata | clip_stats)
     stage.finish(measurements | clip_stats, [log_path, spec_path])
 

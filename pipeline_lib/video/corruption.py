@@ -119,6 +119,13 @@ _ENDS: dict[str, Callable[[bytes], bool]] = {
     "ogg": _ogg_ends,
 }
 _FRAMES_ALONE = ("dv", "yuv4mpegpipe")
+TAIL_BYTES = 1 << 17
+"""This many last bytes of a file include the start of the largest possible packet (65,541 bytes)."""
+
+
+def lacks_end(container: str, tail: bytes) -> bool:
+    """Return whether the last ``TAIL_BYTES`` of a file or a pipe stop mid-packet, or lack the format's end marker."""
+    return container in _ENDS and not _ENDS[container](tail)
 
 
 def ends_early(path: Path, container: str, last_frame_end: int) -> bool:
@@ -135,6 +142,5 @@ def ends_early(path: Path, container: str, last_frame_end: int) -> bool:
     if container not in _ENDS:
         return False
     with open(path, "rb") as file:
-        # Read enough to include the start of the largest possible packet (65,541 bytes).
-        file.seek(max(size - (1 << 17), 0))
-        return not _ENDS[container](file.read())
+        file.seek(max(size - TAIL_BYTES, 0))
+        return lacks_end(container, file.read())

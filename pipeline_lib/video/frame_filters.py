@@ -17,6 +17,7 @@ import numpy as np
 T = TypeVar("T")
 Planes: TypeAlias = tuple[np.ndarray, np.ndarray, np.ndarray]
 """Full-range uint8 Y (H, W), U and V (⌈H/2⌉, ⌈W/2⌉), as in JPEG."""
+Converter: TypeAlias = Callable[[av.VideoFrame], av.VideoFrame]
 _Filter: TypeAlias = tuple[str, str | None]
 
 # The transfer functions PQ and HLG (ITU-T H.273), and FFmpeg's AVCOL_RANGE_JPEG.
@@ -153,6 +154,11 @@ def to_planes(frame: av.VideoFrame) -> Planes:
     return planes[0], planes[1], planes[2]
 
 
+def _scaling_flags(short_side: int) -> str:
+    # The fast path of swscale darkens frames that it shrinks a lot.
+    return "bicubic" if short_side >= 64 else "bicubic+accurate_rnd+full_chroma_int"
+
+
 class Display:
     """How a player shows the frames of a video.
 
@@ -168,34 +174,54 @@ class Display:
     def __init__(self, frame: av.VideoFrame, pixel_aspect: float, unused_bits: int) -> None:
         self._unused_bits = unused_bits
         self._is_hdr = is_hdr(frame)
+        is_yuv = len(frame.format.components) >= 3 and not frame.format.is_rgb
+        self._is_full_range = is_yuv and frame.color_range == _FULL_RANGE and not self._is_hdr
         self._upright = _upright_filters(frame)
         aspect = 1.0 if abs(pixel_aspect - 1) < 0.01 else pixel_aspect
         size = round(frame.width * max(aspect, 1)), round(frame.height / min(aspect, 1))
         self.size = size[::-1] if ("transpose", None) in self._upright else size
 
-    def converter(
-        self, short_side: int, square: bool, normalize_contrast: bool
-    ) -> Callable[[av.VideoFrame], av.VideoFrame]:
-        """Build a function that rotates and scales a frame as the frames stage does, and returns YUV 4:2:0."""
+    def converter(self, short_side: int, square: bool, normalize_contrast: bool) -> Converter:
+        """Build a function that converts consecutive frames as the frames stage does, and returns YUV 4:2:0."""
+        scale = self.scaler(short_side, square, normalize_contrast)
+        if not normalize_contrast:
+            return scale
+        normalize = self.normalizer(short_side)
+        return lambda frame: normalize(scale(frame))
+
+    def normalizer(self, short_side: int) -> Converter:
+        """Build a function that stretches the levels of consecutive frames of a ``scaler``, and returns YUV 4:2:0.
+
+        The levels are smoothed over the previous frames, so each video or clip needs a new function.
+        """
+        to_yuv = f"flags={_scaling_flags(short_side)}:out_color_matrix=bt601"
+        if self._is_full_range:
+            # The frames stage has a single filter graph, in which FFmpeg keeps the range of the source.
+            to_yuv += ":out_range=pc"
+        return _Graph([("normalize", "independence=0:smoothing=50"), ("scale", to_yuv), ("format", "yuv420p")])
+
+    def scaler(self, short_side: int, square: bool, keep_bits: bool) -> Converter:
+        """Build a function that rotates and scales frames, in any order, as the frames stage does.
+
+        Args:
+            short_side: Larger frames are downscaled to this short side, in pixels.
+            square: Whether to resize to exactly ``short_side`` × ``short_side`` instead.
+            keep_bits: Whether to return 16-bit RGB for a ``normalizer``, instead of YUV 4:2:0.
+        """
         filters = list(self._upright)
         if self._unused_bits:
             filters.append(("lut", ":".join(f"c{plane}=val*{2**self._unused_bits}" for plane in range(3))))
 
         divisor = max(min(self.size), short_side)
         width, height = (short_side if square else int(side * short_side / divisor + 0.5) for side in self.size)
-        # The fast path of swscale darkens frames that it shrinks a lot.
-        flags = "bicubic" if short_side >= 64 else "bicubic+accurate_rnd+full_chroma_int"
-        scale = f"w={width}:h={height}:flags={flags}"
-        if self._is_hdr or normalize_contrast:
-            # Shrink first, because the next filters are slow, but keep all bits for them.
-            filters += [("scale", scale), ("format", "gbrp16le")]
+        scale = f"w={width}:h={height}:flags={_scaling_flags(short_side)}"
+        to_yuv: list[_Filter] = [("scale", f"{scale}:out_color_matrix=bt601"), ("format", "yuv420p")]
+        if not self._is_hdr and not keep_bits:
+            return _Graph(filters + to_yuv)
 
-        output: list[_Filter] = [("scale", f"{scale}:out_color_matrix=bt601"), ("format", "yuv420p")]
-        if normalize_contrast:
-            output.insert(0, ("normalize", "independence=0:smoothing=50"))
+        # Shrink first, because tone mapping and normalization are slow, but keep all bits for them.
+        shrink = _Graph([*filters, ("scale", scale), ("format", "gbrp16le")])
         if not self._is_hdr:
-            return _Graph(filters + output)
-
-        shrink = _Graph(filters)
-        finish = _Graph(output)
+            return shrink
+        finish = _Graph([] if keep_bits else to_yuv)
         return lambda frame: finish(_tone_map(shrink(frame)))

@@ -8,6 +8,7 @@ This file needs only PyAV and NumPy, because an export ships it.
 """
 
 import math
+from collections import deque
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, replace
@@ -18,7 +19,16 @@ import av
 import numpy as np
 from av.container import InputContainer
 
-from pipeline_lib.video.corruption import asf_size, avi_repeats, ends_early, is_avi, is_mp4, mp4_boxes, read_head
+from pipeline_lib.video.corruption import (
+    asf_size,
+    avi_repeats,
+    ends_early,
+    is_avi,
+    is_mp4,
+    lacks_end,
+    mp4_boxes,
+    read_head,
+)
 from pipeline_lib.video.timing import (
     FrameRate,
     VideoError,
@@ -38,6 +48,8 @@ _STATES_DURATION = frozenset({"matroska", "flv", "asf", "mxf", "gxf", "nut", "rm
 _TIMED_PACKETS = 128
 # ffmpeg closes larger jumps in the clock of MPEG-TS and MPEG-PS (its option dts_delta_threshold).
 _JUMP_SECONDS = 10.0
+# ffmpeg declares this many frames in an AVI header that it cannot correct later, as in a pipe.
+_UNKNOWN_AVI_FRAMES = 1 << 30
 
 
 def first_line(error: Exception) -> str:
@@ -67,7 +79,7 @@ class ScanResult:
     unused_bits: int = 0
 
 
-def _stated_fps(container: InputContainer, stream: av.VideoStream) -> float | None:
+def stated_fps(container: InputContainer, stream: av.VideoStream) -> float | None:
     """Return the frame rate that a stream declares."""
     fps = stream.average_rate or stream.guessed_rate
     if fps and stream.guessed_rate and fps * (stream.time_base or 0) == 1:
@@ -107,20 +119,25 @@ class StreamScan:
 
     Args:
         container: The open file.
-        path: Its path.
+        path: Its path. A pipe or a camera has none, and may never end, so only its latest timestamps are kept.
         decodes_all: Whether to decode every frame. Otherwise the first one is decoded, and the first packets are timed.
             16-bit video is always decoded, to find the bits that it uses.
+        tail: For a pipe, the buffer in which its reader keeps the last ``TAIL_BYTES``.
 
     Attributes:
         stream: The main video stream.
         sizes: The ``(height, width)`` of all decoded frames.
         errors: An error of the demuxer or the decoder for each error code that has occurred.
+        num_errors: How many errors have occurred so far.
+        demuxer_error: The error that ended ``frames`` before the end of the source, if any.
 
     Raises:
         VideoError: If the file has no video stream, or no decoder supports it.
     """
 
-    def __init__(self, container: InputContainer, path: Path, decodes_all: bool = True) -> None:
+    def __init__(
+        self, container: InputContainer, path: Path | None, decodes_all: bool = True, tail: bytearray | None = None
+    ) -> None:
         if not video_streams(container):
             stream_types = ", ".join(sorted({stream.type for stream in container.streams})) or "nothing"
             raise VideoError(f"no video stream: the file holds {stream_types}")
@@ -132,10 +149,11 @@ class StreamScan:
 
         self._container = container
         self._path = path
-        self._head = read_head(path)
+        self._tail = tail
+        self._head = read_head(path) if path else b""
         self._decodes_all = decodes_all
         # Decoding updates the stream's properties, so the header is read first.
-        self._stated_fps = _stated_fps(container, self.stream)
+        self._stated_fps = stated_fps(container, self.stream)
         self._num_declared = self.stream.frames
         if is_mp4(self._head) and self._num_declared:
             # The index leaves out the packets that an edit list makes unnecessary.
@@ -146,10 +164,13 @@ class StreamScan:
 
         self.sizes: set[tuple[int, int]] = set()
         self.errors: dict[int | None, av.FFmpegError] = {}
+        self.num_errors = 0
+        self.demuxer_error: av.FFmpegError | None = None
         self._damage = ""
+        self._num_frames = 0
         self._first_frame: av.VideoFrame | None = None
-        self._frame_ticks: list[int | None] = []
-        self._packet_ticks: list[int | None] = []
+        self._frame_ticks = deque[int | None](maxlen=None if path else _TIMED_PACKETS)
+        self._packet_ticks = deque[int | None](maxlen=None if path else _TIMED_PACKETS)
         self._unused_bits: set[int] = set()
         self._last_dts: int | None = None
         self._keyframe_pts = math.inf
@@ -163,10 +184,6 @@ class StreamScan:
         if self._first_frame is None:
             raise VideoError(f"undecodable: {self._damage or 'no frame could be decoded'}")
         return self._first_frame
-
-    @property
-    def _num_frames(self) -> int:
-        return len(self._frame_ticks)
 
     @property
     def _needs_frames(self) -> bool:
@@ -189,12 +206,13 @@ class StreamScan:
                 elif len(self._packet_ticks) >= _TIMED_PACKETS:
                     break
         except av.FFmpegError as error:
+            self.demuxer_error = error
             self._add_error(error)
 
     def _add_packet(self, packet: av.Packet) -> None:
         self._packet_ticks.append(getattr(packet, self._clock))
         self._last_dts = packet.dts
-        if packet.pts is None:
+        if packet.pts is None or not is_mp4(self._head):
             return
         if packet.is_keyframe:
             self._keyframe_pts = packet.pts
@@ -218,6 +236,7 @@ class StreamScan:
                 self._add_damage(f"frame {self._num_frames} is damaged")
             self._first_frame = self._first_frame or frame
             self.sizes.add((frame.height, frame.width))
+            self._num_frames += 1
             self._frame_ticks.append(getattr(frame, self._clock))
             if has_16_bits(frame):
                 self._unused_bits.add(count_unused_bits(frame))
@@ -229,12 +248,13 @@ class StreamScan:
 
     def _add_error(self, error: av.FFmpegError) -> None:
         self.errors[error.errno] = error
+        self.num_errors += 1
         if self._needs_frames:
             self._add_damage(f"{first_line(error)} after {self._num_frames} frames")
 
     def result(self) -> ScanResult:
         """Summarize the frames that have been read. Raise ``VideoError`` if there are none."""
-        ticks = self._frame_ticks if self._decodes_all else self._first_packet_ticks()
+        ticks = list(self._frame_ticks) if self._decodes_all else self._first_packet_ticks()
         timing = self._frame_rate(ticks)
         fps = timing.fps
         stated = self._stated_fps
@@ -242,7 +262,7 @@ class StreamScan:
             fps = stated
         is_header_wrong = stated and fps and not timing.min_fps and abs(stated / fps - 1) > 0.05
 
-        start_offset = self._start_offset()
+        start_offset = self.start_offset()
         duration = self._container.duration
         result = ScanResult(
             stream=video_streams(self._container).index(self.stream),
@@ -318,9 +338,9 @@ class StreamScan:
         """Return the sorted timestamps of the packets so far. After the last DTS, B-frames may still be missing."""
         if None in self._packet_ticks or self._last_dts is None:
             return []
-        return [tick for tick in sorted(cast("list[int]", self._packet_ticks)) if tick <= self._last_dts]
+        return [tick for tick in sorted(cast("Iterable[int]", self._packet_ticks)) if tick <= self._last_dts]
 
-    def _start_offset(self) -> float:
+    def start_offset(self) -> float:
         """Return the seconds from the start of the file to its first frame, or 0 below ``MIN_START_OFFSET``."""
         if self.first_frame.time is None or is_avi(self._head):
             return 0.0
@@ -329,6 +349,11 @@ class StreamScan:
 
     def _truncation(self) -> str:
         """Return the rejection reason if a fully read file ends early, otherwise ""."""
+        if self._path is None:
+            if self._tail and lacks_end(self._container.format.name, bytes(self._tail)):
+                return f"truncated: the file's end is missing, after {self._num_frames} frames"
+            return "" if self._num_declared == _UNKNOWN_AVI_FRAMES else self._missing_end()
+
         declared = self._num_declared
         num_packets = len(self._packet_ticks)
         if is_avi(self._head):
@@ -342,12 +367,18 @@ class StreamScan:
         if size < asf_size(self._head) * 49 // 50:
             return f"truncated: {size} of {asf_size(self._head)} bytes"
 
-        seconds = (self._container.duration or 0) / av.time_base
-        if not declared and self._end_seconds < seconds - self._duration_tolerance(seconds):
-            return f"truncated: ends at {self._end_seconds:.1f} s of {seconds:.1f} s"
+        if not declared and self._missing_end():
+            return self._missing_end()
 
         if ends_early(self._path, self._container.format.name, self._end_byte):
             return f"truncated: the file's end is missing, after {self._num_frames} frames"
+        return ""
+
+    def _missing_end(self) -> str:
+        """Return the rejection reason if the packets end clearly before the declared duration, otherwise ""."""
+        seconds = (self._container.duration or 0) / av.time_base
+        if self._end_seconds < seconds - self._duration_tolerance(seconds):
+            return f"truncated: ends at {self._end_seconds:.1f} s of {seconds:.1f} s"
         return ""
 
     def _lost_frames(self) -> str:

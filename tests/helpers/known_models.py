@@ -1,5 +1,6 @@
 """Create videos whose brightness encodes time, and a network that measures color, for closed-form results."""
 
+import io
 from collections.abc import Container
 from pathlib import Path
 from typing import Any
@@ -52,6 +53,21 @@ def record(path: Path, frames: np.ndarray, dropped: Container[int] = (), delay: 
                 video.mux(track.encode(frame))
         video.mux(track.encode())
     return path
+
+
+class Pipe(io.BytesIO):
+    """A file object that cannot seek, and that raises ``error`` at its end if that is set."""
+
+    error: type[BaseException] | None = None
+
+    def seekable(self) -> bool:
+        return False
+
+    def read1(self, size: int) -> bytes:
+        chunk = super().read1(size)
+        if self.error and not chunk:
+            raise self.error
+        return chunk
 
 
 def color_meter(sampling: dict[str, Any] | None = None, network: Any = None, **changes: Any) -> Predictor:

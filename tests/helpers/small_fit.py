@@ -25,13 +25,13 @@ def square_frames(label: str, seed: int, color: tuple[int, int, int] = (230, 230
     return frames if label == "fall" else frames[::-1].copy()
 
 
-def write_video(path: Path, frames: np.ndarray) -> Path:
-    """Encode uint8 RGB frames (T, H, W, 3) at 15 fps, without quantization, which would depend on the CPU."""
+def write_video(path: Path, frames: np.ndarray, fps: int = 15) -> Path:
+    """Encode uint8 RGB frames (T, H, W, 3) without quantization, which would depend on the CPU."""
     path.parent.mkdir(parents=True, exist_ok=True)
     with av.open(path, "w") as video:
         # The encoding is lossless, so the fastest preset gives the same pixels.
         options = {"qp": "0", "preset": "ultrafast", "threads": "1"}
-        stream = video.add_stream("libx264", 15, options, width=frames.shape[2], height=frames.shape[1])
+        stream = video.add_stream("libx264", fps, options, width=frames.shape[2], height=frames.shape[1])
         for frame in frames:
             video.mux(stream.encode(av.VideoFrame.from_ndarray(frame)))
         video.mux(stream.encode())

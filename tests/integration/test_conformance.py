@@ -1,23 +1,28 @@
 """Run the same checks on every kind of clip classifier and on its export, as scikit-learn does with its estimators.
 
 The models are trained by the real commands, on segments of recordings. To cover a new kind, add it to ``MODELS``. What
-only models from ``fit`` can do is listed in docs/using.md.
+only models from ``fit`` can do is listed in docs/using.md. The checks of the routes and of the exported script's
+environment also cover event models.
 """
 
 import re
 import shlex
 import shutil
+import subprocess
 import tracemalloc
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import cache
 from pathlib import Path
 
+import cv2
 import numpy as np
 import pandas as pd
 import pytest
 from ffmpeg_command import ffmpeg
+from known_models import color_meter
 from model_card import run_script
+from routes import assert_clip_routes_agree, assert_damage_is_reported, assert_event_routes_agree
 from scipy.special import expit, softmax
 from small_fit import CLASSES, flowdistill, square_frames, write_video
 
@@ -80,10 +85,17 @@ def recording(seed: int) -> np.ndarray:
     return np.concatenate([square_frames(label, seed, color) for color in colors for label in CLASSES])
 
 
-def train(folder: Path, multi_label: bool) -> None:
+def retimed(frames: np.ndarray, fps: float) -> np.ndarray:
+    """Interpolate frames at 15 fps to another rate, so that no two frames are the same."""
+    before, fractions = np.divmod(np.arange(round(len(frames) * fps / 15)) * 15 / fps, 1)
+    pairs = [(frames[index], frames[min(index + 1, len(frames) - 1)]) for index in before.astype(int)]
+    return np.stack([cv2.addWeighted(a, 1 - t, b, t, 0) for (a, b), t in zip(pairs, fractions, strict=True)])
+
+
+def train(folder: Path, multi_label: bool, fps: int) -> None:
     rows = []
     for take in range(7):
-        write_video(folder / f"videos/{take}.mp4", recording(take))
+        write_video(folder / f"videos/{take}.mp4", retimed(recording(take), fps), fps)
         for number, label in enumerate(CLASSES * 2):
             labels = f"{label}|red" if multi_label and number > 1 else label
             times = round(number * SECONDS, 1), round((number + 1) * SECONDS, 1)
@@ -104,11 +116,11 @@ def train(folder: Path, multi_label: bool) -> None:
 
 
 @pytest.fixture(scope="module")
-def trained(tmp_path_factory: pytest.TempPathFactory) -> Callable[[str], Path]:
+def trained(tmp_path_factory: pytest.TempPathFactory) -> Callable[..., Path]:
     @cache
-    def project(labels: str) -> Path:
+    def project(labels: str, fps: int = 15) -> Path:
         folder = tmp_path_factory.mktemp(labels)
-        train(folder, labels == "multi_label")
+        train(folder, labels == "multi_label", fps)
         return folder
 
     return project
@@ -211,8 +223,7 @@ def test_a_timeline_and_a_stream_classify_each_action_of_a_recording(model: Mode
     windows = list(model.predictor.stream(video, every=SECONDS))
     assert [window.second for window in windows] == pytest.approx(SECONDS * np.arange(1, 5))
     streamed = np.array([window.probabilities for window in windows])
-    # The student's contrast normalization adapts over time, so it differs a little between a clip and a recording.
-    np.testing.assert_allclose(streamed, evaluated(model), atol=0.1 if model.kind == "student" else 1e-3)
+    np.testing.assert_allclose(streamed, evaluated(model), atol=1e-3)
 
     outputs = [f"--output=out{suffix}" for suffix in (".vtt", ".html", ".mp4")]
     events = model.table(video, "--timeline", "--every", SECONDS, *outputs, "--probabilities=p.csv")
@@ -228,13 +239,110 @@ def test_a_timeline_and_a_stream_classify_each_action_of_a_recording(model: Mode
         assert set(events["label"][is_active]) - {"background"} == {label for label, _ in window.labels}
 
 
-@once_per_kind
-def test_the_timeline_of_a_truncated_recording_is_flagged(model: Model) -> None:
-    whole = write_video(Path("whole.mp4"), np.tile(recording(0), (2, 1, 1, 1)))
-    for path in (Path("half.mp4"), Path("half.mkv")):
-        ffmpeg("-i", whole, "-g", 1, "-movflags", "faststart", path)
-        path.write_bytes(path.read_bytes()[: path.stat().st_size // 2])
-        assert all(model.table(path, "--every", SECONDS)["warning"])
+def scrolling(fps: float, seconds: int) -> tuple[np.ndarray, list[tuple[int, int]]]:
+    """Render a noisy strip that moves down, but up for 3 of every 7 seconds. Return its frames and those events."""
+    random = np.random.default_rng(seconds)
+    texture = cv2.resize(np.random.default_rng(0).integers(10, 245, (12, 16, 3), np.uint8), (96, 72))
+    times = np.arange(round(fps * seconds)) / fps
+    frames = np.stack([texture] * len(times))
+    for frame, shift in zip(frames, np.where(times % 7 >= 4, -30, 30).cumsum() / fps, strict=True):
+        frame[:, 36:60] = np.roll(texture[:, 36:60], round(shift), axis=0)
+    events = [(start, start + 3) for start in range(4, seconds - 2, 7)]
+    return frames + random.integers(0, 8, (*frames.shape[:3], 1), np.uint8), events
+
+
+@pytest.fixture(scope="module")
+def any_model(trained, tmp_path_factory: pytest.TempPathFactory) -> Callable[[str, int], Path]:
+    """Return a function from a kind of model and the frame rate of its training videos to the model's folder."""
+
+    @cache
+    def model(kind: str, fps: int) -> Path:
+        if kind != "events":
+            return (trained("single_label") if fps == 15 else trained("single_label", fps)) / MODELS[kind]
+        folder = tmp_path_factory.mktemp("events")
+        frames, events = scrolling(fps, 43)
+        write_video(folder / "a.mp4", frames, fps)
+        pd.DataFrame(events, columns=["start", "end"]).assign(path="a.mp4", label="up").to_csv(
+            folder / "a.csv", index=False
+        )
+        flowdistill(folder, "fit", "a.csv", "-o", "run", "--folds=2", "--cores=1")
+        return folder / "run"
+
+    return model
+
+
+every_kind = pytest.mark.parametrize("kind", [*MODELS, "events"])
+
+
+@every_kind
+@pytest.mark.parametrize("training_fps", [15, 50])
+@pytest.mark.parametrize("fps", [8, 15, 24, 50])
+def test_the_same_frames_give_the_same_answer_by_every_route(any_model, kind, training_fps, fps, tmp_path) -> None:
+    model = load_once(any_model(kind, training_fps))
+    if kind == "events":
+        assert_event_routes_agree(model, scrolling(fps, 12)[0], fps, tmp_path, fps == training_fps)
+    else:
+        assert_clip_routes_agree(model, retimed(recording(50)[3:23], fps), fps, tmp_path, fps == training_fps)
+
+
+@every_kind
+@pytest.mark.parametrize(
+    ("suffix", "codec"), [(".avi", "mjpeg"), (".ts", "libx264"), (".mkv", "libx264"), (".mp4", "libx264")]
+)
+def test_every_route_reports_a_truncated_recording(any_model, kind: str, suffix: str, codec: str, tmp_path) -> None:
+    path = tmp_path / f"cut{suffix}"
+    ffmpeg(
+        "-i",
+        write_video(tmp_path / "a.mp4", scrolling(15, 3)[0]),
+        "-c:v",
+        codec,
+        "-g",
+        1,
+        "-movflags",
+        "faststart",
+        path,
+    )
+    path.write_bytes(path.read_bytes()[: path.stat().st_size * 6 // 10 | 1])
+    assert assert_damage_is_reported(load_once(any_model(kind, 15)), path, judge=color_meter())
+
+
+@pytest.fixture(scope="module", params=["newest", "oldest"])
+def edge_python(request: pytest.FixtureRequest, trained, tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """Install the Python and the packages that a model card asks for, and nothing else."""
+    if not shutil.which("micromamba"):
+        pytest.skip("needs micromamba, to install an old Python from conda-forge")
+    card = (trained("single_label") / "exports/fit/README.md").read_text("utf-8")
+    (version,) = re.findall(r"Python (3\.\d+) or newer", card)
+    packages = shlex.split(re.findall(r"pip install (.*)", card)[0])
+    if request.param == "oldest":
+        packages = [package.replace(">=", "~=") + ".0" for package in packages]
+
+    prefix = tmp_path_factory.mktemp("edge") / "environment"
+    subprocess.run(
+        ["micromamba", "create", "-qy", "--no-pyc", "-p", prefix, "-c", "conda-forge", f"python={version}", "pip"],
+        check=True,
+    )
+    subprocess.run([prefix / "bin/python", "-m", "pip", "install", "-q", "--no-compile", *packages], check=True)
+    return prefix / "bin/python"
+
+
+@every_kind
+def test_the_export_runs_with_the_python_and_the_packages_of_its_card(any_model, kind, edge_python, tmp_path) -> None:
+    model = load_once(any_model(kind, 15))
+    if kind != "events":
+        video = write_video(tmp_path / "video.mp4", square_frames("rise", 50))
+        rows = run_script(any_model("fit", 15).parent / "exports" / kind, video, python=edge_python)
+        printed = {row["label"]: float(row["probability"]) for row in rows}
+        assert printed == pytest.approx(dict(model.predict(video).topk()), abs=5e-3)
+        return
+
+    model.export(tmp_path)
+    timeline = model.timeline(write_video(tmp_path / "video.mp4", scrolling(15, 12)[0]))
+    script = re.findall(r"```python\n(.*?)```", (tmp_path / "README.md").read_text("utf-8"), re.DOTALL)[1]
+    script = script.replace("print(timeline(", 'numpy.savez("out.npz", *timeline(')
+    subprocess.run([edge_python, "-E", "-c", script], cwd=tmp_path, check=True)
+    probabilities, _ = np.load(tmp_path / "out.npz").values()
+    np.testing.assert_allclose(probabilities, timeline.resample(16 / timeline.window, 12).probabilities, atol=0.05)
 
 
 @once_per_kind

@@ -1,6 +1,7 @@
 """Use a model from `flowdistill fit` with both branches: `predict`, streams, features, the export and a server."""
 
 import json
+import os
 import re
 import shutil
 import socket
@@ -172,7 +173,33 @@ def test_no_option_is_ignored_and_no_user_file_is_overwritten(tmp_path: Path) ->
     assert [path.read_text() for path in tmp_path.iterdir()] == ["mine"] * 3
 
 
-def test_the_tutorial_server_responds(predictor: Predictor) -> None:
+@pytest.fixture
+def phone_video(fitted: Path) -> Path:
+    """Store a falling square upside down as ``new.mp4``, with a rotation that makes every player show it upright."""
+    stored = write_video(fitted / "stored.mp4", frames_of("fall_red", 41)[:, ::-1, ::-1].copy())
+    ffmpeg("-y", "-display_rotation", 180, "-i", stored, "-c", "copy", fitted / "new.mp4")
+    return fitted / "new.mp4"
+
+
+@pytest.mark.usefixtures("phone_video")
+def test_the_commands_of_the_serving_tutorial_keep_a_phone_video_upright() -> None:
+    def shell(command: str) -> str:
+        functions = f'flowdistill() {{ {sys.executable} -m flowdistill "$@"; }}; python() {{ {sys.executable} "$@"; }}'
+        environment = os.environ | {"PYTHONPATH": os.pathsep.join(sys.path)}
+        command = f"{functions}\n{command}".replace("ffmpeg ", f"{ffmpeg_executable()} ")
+        return subprocess.check_output(["bash", "-eo", "pipefail", "-c", command], env=environment, text=True)
+
+    texts = [block.text for block in blocks(REPOSITORY / "docs/serving.md")]
+    (export,) = [text for text in texts if "flowdistill export" in text]
+    assert "new.mp4,1,fall_red" in shell(export)
+
+    (pipe,) = [text for text in texts if "ffmpeg" in text]
+    # Every fourth window is one repetition of the clip.
+    lines = shell(pipe).splitlines()[::4]
+    assert len(lines) == 10 and all("fall_red" in line for line in lines)
+
+
+def test_the_tutorial_server_responds(predictor: Predictor, phone_video: Path, tmp_path: Path) -> None:
     (script,) = [block.text for block in blocks(REPOSITORY / "docs/serving.md") if "HTTPServer" in block.text]
     with socket.socket() as unused:
         unused.bind(("127.0.0.1", 0))
@@ -183,13 +210,15 @@ def test_the_tutorial_server_responds(predictor: Predictor) -> None:
             return client.connect_ex(("127.0.0.1", port)) == 0
 
     post = urllib.request.build_opener(urllib.request.ProxyHandler({})).open
-    video = next(Path("clips/test").rglob("*.mp4"))
+    long_video = write_video(tmp_path / "long.mp4", np.tile(frames_of(LABELS[0], 0), (4, 1, 1, 1)))
     with subprocess.Popen([sys.executable, "-c", script.replace("8000", str(port))]) as server:
         try:
             wait_for(listens)
             with pytest.raises(urllib.error.HTTPError, match="400"):
                 post(f"http://127.0.0.1:{port}", b"no video")
-            answer = json.load(post(f"http://127.0.0.1:{port}", video.read_bytes()))
+            answer = json.load(post(f"http://127.0.0.1:{port}", phone_video.read_bytes()))
+            warning = json.load(post(f"http://127.0.0.1:{port}", long_video.read_bytes()))["warning"]
         finally:
             server.kill()
-    assert answer["labels"] == pytest.approx(dict(predictor.predict(video).labels), abs=1e-4)
+    assert answer["labels"] == pytest.approx(dict(predictor.predict(phone_video).labels), abs=1e-4)
+    assert list(answer["labels"]) == ["fall_red"] and not answer["warning"] and warning.startswith("too long")

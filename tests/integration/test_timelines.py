@@ -142,7 +142,7 @@ def test_a_live_stream_skips_windows_but_no_prediction(folder: Path, monkeypatch
         return classify(features)
 
     monkeypatch.setattr(predictor.model.heads, "classify", slow_classify)
-    with open_stream(frames(), 15, predictor.config.frame_format) as stream:
+    with open_stream(frames(), 15) as stream:
         predictions = predictor.adapter.stream(replace(stream, is_live=True), 1)
         seconds = [prediction.second for prediction in predictions]
     assert seconds == [second + 0.25 for second in range(20)]

@@ -1,5 +1,6 @@
 """Compute the frozen features that a ``FeatureRequest`` describes, and write them to the store."""
 
+import logging
 from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager
@@ -26,6 +27,8 @@ from pipeline_lib.utils.storage import StorageError, as_path
 from pipeline_lib.video.decode import DecodingError
 from pipeline_lib.video.extract_frames import extract_video
 from pipeline_lib.video.in_memory import JpegVideo
+
+logger = logging.getLogger(__name__)
 
 PREVIEW_FRAMES = 8
 _PREVIEW_SIDE = 192
@@ -220,6 +223,8 @@ class Embedder:
                         specs = encoders.features[request.encoder.name]
                         writer.append({spec.name: features[spec.name] for spec in specs})
                 on_step()
+        if video.problem:
+            logger.warning(f"{video.path}: {video.problem}. Only the frames that decode are used.")
 
         self._check_content(requests)
         for request, writer in zip(requests, writers, strict=True):

@@ -58,6 +58,7 @@ def test_damaged_video_counts_as_missing_until_the_next_keyframe(tmp_path: Path)
     assert len(list(video.frames(15, FrameFormat()))) == 240
     ((start, end),) = video.missing
     assert 3 < start < 5 and end in (8, 9, 10)
+    assert video.problem == probe_file(path, decode=True).problem != ""
 
 
 @pytest.mark.parametrize("display", ["-display_rotation 90", "-display_rotation 270 -display_hflip", "-display_vflip"])
@@ -73,34 +74,11 @@ def test_frames_are_upright_as_ffmpeg_shows_them(tmp_path: Path, display: str) -
     np.testing.assert_allclose(np.array(frames, float), expected.reshape(shape), atol=1)
 
 
-HEVC = "-c:v libx265 -x265-params log-level=none:b-adapt=0:bframes=3:pools=1"
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    ("name", "options", "can_skip"),
-    [
-        ("a.mp4", "-b_strategy 0", True),
-        pytest.param("a.mkv", "-b_strategy 0", True, marks=pytest.mark.slow),
-        pytest.param("a.ts", "-b_strategy 0", True, marks=pytest.mark.slow),
-        ("a.avi", "-b_strategy 0", False),
-        ("a.avi", "-c:v mjpeg -pix_fmt yuvj420p", True),
-        pytest.param("a.mp4", HEVC, True, marks=pytest.mark.slow),
-        ("a.mp4", f"{HEVC}:temporal-layers=2", False),
-        ("a.mp4", "-b_strategy 0 -flags +ildct", False),
-        ("a.mp4", r"-b_strategy 0 -vf select=n-7", False),
-    ],
-)
-def test_skipping_unused_frames_does_not_change_the_sampled_frames(
-    tmp_path: Path, name: str, options: str, can_skip: bool
-) -> None:
-    path = record(tmp_path / name, f"-frames:v 60 {options}")
-    for num_threads, fps in [(1, 7.5), (2, 5), (2, 6.1)]:
-        expected = [to_rgb(planes) for planes in open_video(str(path)).planes(fps, 48)]
-        np.testing.assert_array_equal(list(VideoReader(path, num_threads).frames(fps, FrameFormat())), expected)
-
-    with VideoReader(path, 1).open(fps=5) as reader:
-        assert (len(list(reader.frames)) < 60) == can_skip
+@pytest.mark.parametrize("fps", [7.5, 6.1])
+def test_reading_ahead_in_a_thread_gives_the_frames_of_the_exported_reader(tmp_path: Path, fps: float) -> None:
+    path = record(tmp_path / "a.mp4", "-frames:v 120")
+    expected = [to_rgb(planes) for planes in open_video(str(path)).planes(fps, 48)]
+    np.testing.assert_array_equal(list(VideoReader(path, 2).frames(fps, FrameFormat())), expected)
 
 
 def hdr_video(transfer: str, primaries: str) -> Video:

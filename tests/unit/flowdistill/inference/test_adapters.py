@@ -184,7 +184,7 @@ def test_a_timeline_uses_playback_time(clock_model, finds_events, tmp_path, capl
     assert (timeline.start, timeline.seconds) == pytest.approx((1.5, 7.9))
     assert [event[:3] for event in timeline.events] == [("late", 1.5 + ONSET, 7.9)]
     assert timeline.unfamiliar_spans == [(1.5 + UNFAMILIAR_AFTER, 7.9)]
-    assert re.search(r"a\.mkv\D+2\D+6 s", caplog.text)
+    assert re.search(r"a\.mkv\D+2\.0\D+6\.4 s", caplog.text)
     assert_shows(timeline.probabilities[24:38], timeline.times[24:38] - 1.5)
 
 
@@ -211,7 +211,7 @@ def test_a_timeline_averages_all_windows_that_contain_a_moment_up_to_the_last_fr
 def test_a_classifier_skips_stream_windows_with_more_than_a_quarter_missing(clock_model, tmp_path):
     video = record(tmp_path / "a.mkv", FRAMES[:45], dropped=range(17, 27))
     predictions = list(clock_model().stream(video, every=0.2, window=1.4))
-    assert [prediction.second for prediction in predictions] == pytest.approx(np.arange(1.4, 4.5, 0.2))
+    assert [prediction.second for prediction in predictions] == pytest.approx([*np.arange(1.4, 4.5, 0.2), 4.5])
     skipped = [prediction.second for prediction in predictions if prediction.missing]
     assert skipped == pytest.approx(np.arange(2.2, 3.7, 0.2))
 
@@ -233,10 +233,10 @@ def test_a_detector_streams_the_centers_of_its_steps(clock_model, every, interva
 
 
 def test_a_detector_has_the_documented_latency(clock_model):
-    frames = iter(FRAMES)
+    frames = iter(clock_frames(78))
     first = next(clock_model(finds_events=True).stream(frames))
-    now = (len(FRAMES) - len(list(frames))) / FPS
-    assert 0 <= now - (first.second + 2.5 * WINDOW) < WINDOW / 4
+    now = (78 - len(list(frames))) / FPS
+    assert 0 <= now - (first.second + 2.5 * WINDOW + 1.5) < WINDOW / 4
 
 
 def test_a_detector_marks_the_steps_in_a_gap_as_missing(clock_model, tmp_path):
@@ -247,16 +247,18 @@ def test_a_detector_marks_the_steps_in_a_gap_as_missing(clock_model, tmp_path):
 
 def test_windows_that_a_live_stream_skips_get_the_scores_of_the_next_one(clock_model, monkeypatch):
     monkeypatch.setattr(adapters, "newest", lambda windows, _: (item for item in windows if item[0] not in (4, 5, 6)))
-    with open_stream(FRAMES[:48], FPS, FORMAT) as stream:
+    with open_stream(FRAMES[:48], FPS) as stream:
         adapter = clock_model(finds_events=True).adapter
         predictions = list(adapter.stream(replace(stream, is_live=True), 0.4))
     assert_shows([predictions[step].probabilities for step in (5, 6, 8)], [3.0, 3.0, 3.4])
 
 
-def test_an_interrupted_timeline_resumes(clock_model, tmp_path, monkeypatch):
+@both_kinds
+def test_an_interrupted_timeline_resumes(clock_model, finds_events, tmp_path, monkeypatch):
     monkeypatch.setattr(rows, "BLOCK_ROWS", 2)
-    model = clock_model(finds_events=True)
-    video = record(tmp_path / "a.mkv", FRAMES[:28])
+    model = clock_model(finds_events)
+    # Each video has seven windows.
+    video = record(tmp_path / "a.mkv", FRAMES[: 28 if finds_events else 40])
     expected = model.timeline(video, cache=tmp_path).probabilities
     (stored,) = (rows.StoredRows(path) for path in tmp_path.glob("*/*.npz") if "-" not in path.name)
     for path in (stored.path, stored.block_path(2)):
@@ -267,6 +269,16 @@ def test_an_interrupted_timeline_resumes(clock_model, tmp_path, monkeypatch):
     for _ in range(2):
         np.testing.assert_array_equal(model.timeline(video, cache=tmp_path).probabilities, expected)
         assert len(calls) == 3
+
+
+def test_cached_windows_are_not_reused_for_other_settings_or_another_video(clock_model, tmp_path):
+    model = clock_model()
+    video = tmp_path / "a.mkv"
+    for frames, options in [(FRAMES, {}), (FRAMES, {"window": 1}), (FRAMES, {"every": 1}), (FRAMES[:5:-1], {})]:
+        if not video.exists() or frames is not FRAMES:
+            record(video, frames)
+        cached = model.timeline(video, cache=tmp_path / "cache", **options)
+        np.testing.assert_array_equal(cached.probabilities, model.timeline(video, **options).probabilities)
 
 
 def test_a_renamed_training_clip_is_classified_from_its_cached_features(clock_model, tmp_path):

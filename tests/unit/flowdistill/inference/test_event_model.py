@@ -14,7 +14,6 @@ from small_fit import write_video
 import flowdistill
 from flowdistill.__main__ import main
 from flowdistill.fitting.evaluation import read_results
-from flowdistill.fitting.run_folder import current_encoders
 
 # These datasets are tiny on purpose.
 pytestmark = pytest.mark.filterwarnings("ignore::flowdistill.DataWarning")
@@ -132,7 +131,7 @@ def test_unfamiliar_time_is_reported_in_seconds(freezing, tmp_path, caplog):
     freezing.model.timeline(write_video(tmp_path / "same.mp4", render([], 3)))
     assert "same.mp4" not in caplog.text
     freezing.model.timeline(write_video(tmp_path / "dark.mp4", render([], 3) // 16))
-    assert re.search(r"dark\.mp4\D+3\D+3 s", caplog.text)
+    assert re.search(r"dark\.mp4\D+3\.0\D+3\.0 s", caplog.text)
 
 
 def test_features_over_time_equal_the_training_features(freezing, tmp_path):
@@ -144,8 +143,3 @@ def test_features_over_time_equal_the_training_features(freezing, tmp_path):
     # Rows last 1/3 s and steps 1/2 s, so the first and last row of each second each fall within a single step.
     written = np.delete(np.load(tmp_path / "out/start.npy"), np.s_[1::3], axis=0)
     np.testing.assert_array_equal(written[:12], expected[:12])
-
-
-def test_a_run_knows_the_encoders_of_its_current_model(freezing, tmp_path):
-    assert current_encoders(freezing.run) == freezing.model.config.encoders
-    assert current_encoders(tmp_path) == {}

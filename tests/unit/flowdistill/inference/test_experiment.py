@@ -132,7 +132,7 @@ def test_each_window_of_a_stream_equals_a_prediction_on_its_frames(tmp_path: Pat
     # A short stream is evaluated at its end.
     (short,) = experiment.stream(iter(FRAMES[:3]))
     assert (short.second, short.num_frames) == (3 / 25, 3)
-    assert [one.num_frames for one in experiment.stream(FRAMES, window=12 / 25)] == [12]
+    assert [one.num_frames for one in experiment.stream(FRAMES, window=12 / 25, every=1)] == [12, 12]
 
 
 def test_a_stream_releases_past_frames(experiment: Predictor) -> None:
@@ -145,7 +145,7 @@ def test_a_stream_releases_past_frames(experiment: Predictor) -> None:
             yield frame
             assert sum(one() is not None for one in alive) <= 3
 
-    assert len(list(experiment.stream(camera(), every=4))) == 2
+    assert len(list(experiment.stream(camera(), every=4))) == 3
 
 
 def test_a_stream_is_resampled_to_the_training_frame_rate(experiment: Predictor) -> None:

@@ -10,16 +10,16 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
-from dataclasses import replace
 from functools import partial
 from http.server import HTTPServer, SimpleHTTPRequestHandler
 from pathlib import Path
 from types import SimpleNamespace
 
+import cv2
 import numpy as np
 import pandas as pd
 import pytest
-from known_models import FORMAT, FPS, clock_frames, color_meter, record
+from known_models import FORMAT, FPS, Pipe, clock_frames, color_meter, record
 from small_tree import HEIGHT, WIDTH, make_run, training_spec
 
 from flowdistill import UserError, load_model
@@ -28,7 +28,6 @@ from flowdistill.inference import video
 from flowdistill.inference.prediction import Prediction
 from flowdistill.inference.video import Stream, StreamError, open_stream, sliding_windows, watch
 from pipeline_lib.artifacts.layout import Layout
-from pipeline_lib.config.data import FrameFormat
 from pipeline_lib.video.ffmpeg import ffmpeg_executable
 
 
@@ -62,7 +61,7 @@ def camera(filters: str = "null") -> Iterator[Stream]:
         stack.callback(server.kill)
         for _ in range(100):
             try:
-                stream = stack.enter_context(open_stream(address, 0, FrameFormat(short_side=HEIGHT)))
+                stream = stack.enter_context(open_stream(address, 0))
                 break
             except UserError:
                 time.sleep(0.1)
@@ -72,11 +71,11 @@ def camera(filters: str = "null") -> Iterator[Stream]:
 @pytest.mark.slow
 def test_the_time_of_a_window_survives_dropped_frames() -> None:
     with camera(r"select=not(between(n\,30\,49))") as stream:
-        windows = list(sliding_windows([replace(stream, is_live=False)], round(stream.fps / 2), round(stream.fps)))
-    assert [window.second for window in windows] == pytest.approx([0.5, 1.5, 2.5, 3.5], abs=0.1)
-    levels = [video[-1].mean() for window in windows for video in window.videos.values()]
+        windows = list(sliding_windows(stream, [FORMAT], length=12, step=25))
+    assert [window.end for window in windows] == pytest.approx([0.5, 1.5, 2.5, 3.5, 4], abs=0.1)
+    levels = [window.encode(FORMAT)[-1].mean() for window in windows]
     # The second window ends in the gap, which is filled with a neighboring frame.
-    np.testing.assert_allclose(np.delete(levels, 1), [60, 140, 180], atol=6)
+    np.testing.assert_allclose(np.delete(levels, 1), [60, 140, 180, 200], atol=6)
     np.testing.assert_allclose(stream.reader.missing, [(1.2, 2)], atol=0.05)
 
 
@@ -84,8 +83,8 @@ def test_the_time_of_a_window_survives_dropped_frames() -> None:
 def test_a_slow_consumer_gets_the_newest_window_of_a_live_stream() -> None:
     seconds = []
     with camera() as stream:
-        for window in sliding_windows([stream], length=5, step=1):
-            seconds.append(window.second)
+        for window in video.newest(sliding_windows(stream, [FORMAT], length=5, step=1)):
+            seconds.append(window.end)
             time.sleep(0.5)
     assert len(seconds) < 30 and seconds == sorted(set(seconds))
     assert seconds[-1] == pytest.approx(4, abs=0.1)
@@ -196,7 +195,7 @@ def watch_camera(clock: Clock, script: list[float | None], reconnect: float) -> 
         if skew is None:
             raise StreamError("refused")
         connection = SimpleNamespace(start_time=clock.time() + skew)
-        yield Stream(iter(()), FPS, FORMAT, None, is_live=True, connection=connection)
+        yield Stream(None, is_live=True, connection=connection)
 
     def predict(_: Stream) -> Iterator[Prediction]:
         for second in (3, 6):
@@ -257,14 +256,14 @@ def test_a_url_with_a_size_but_no_duration_is_not_live(tmp_path: Path) -> None:
     )
     with HTTPServer(("127.0.0.1", 0), partial(SimpleHTTPRequestHandler, directory=tmp_path)) as server:
         threading.Thread(target=server.handle_request, daemon=True).start()
-        with open_stream(f"http://127.0.0.1:{server.server_port}/a.h264", 0, FORMAT) as stream:
+        with open_stream(f"http://127.0.0.1:{server.server_port}/a.h264", 0) as stream:
             assert not stream.is_live
 
 
 def test_a_network_stream_is_live_and_keeps_its_rate_size_and_gaps(encoded: bytes, clock: Clock) -> None:
-    with serving(encoded) as address, open_stream(address, 0, FORMAT) as stream:
-        assert (stream.is_live, stream.fps, stream.reader.size) == (True, FPS, (48, 32))
-        assert list(sliding_windows([stream], 6, 4))[-1].second == 3
+    with serving(encoded) as address, open_stream(address, 0) as stream:
+        assert (stream.is_live, stream.reader.fps, stream.reader.display.size) == (True, FPS, (48, 32))
+        assert list(sliding_windows(stream, [FORMAT], 6, 4))[-1].end == 3
     np.testing.assert_allclose(stream.missing, [(1.2, 2.6)])
     # All frames arrived at once, so the last one had the shortest delay.
     assert stream.time_of_day(2.9).timestamp() == pytest.approx(clock.EPOCH, abs=0.01)
@@ -279,25 +278,10 @@ def test_the_predictions_during_an_outage_are_missing(encoded: bytes) -> None:
     assert predictions[-1].second - predictions[-2].second == pytest.approx(1)
 
 
-class Pipe(io.BytesIO):
-    """A file object that cannot seek, and that raises ``error`` at its end if that is set."""
-
-    error: type[BaseException] | None = None
-
-    def seekable(self) -> bool:
-        return False
-
-    def read1(self, size: int) -> bytes:
-        chunk = super().read1(size)
-        if self.error and not chunk:
-            raise self.error
-        return chunk
-
-
 @pytest.mark.parametrize("source", [Pipe, io.BytesIO])
 def test_a_pipe_or_a_file_object_loses_no_window(encoded: bytes, source: type) -> None:
     predictions = list(color_meter().stream(source(encoded), every=0.5, reconnect=0))
-    assert [prediction.second for prediction in predictions] == pytest.approx(np.arange(0.4, 3, 0.5))
+    assert [prediction.second for prediction in predictions] == pytest.approx([*np.arange(0.4, 3, 0.5), 3])
     assert (predictions[0].time is not None) == (source is Pipe)
 
 
@@ -320,6 +304,13 @@ def test_unreadable_sources_are_refused_without_revealing_secrets() -> None:
     ):
         with pytest.raises(UserError, match=topic):
             list(color_meter().stream(source))
+
+
+@pytest.mark.parametrize("method", ["stream", "predict", "timeline"])
+def test_a_camera_in_the_style_of_opencv_is_refused_with_the_right_spelling(method: str) -> None:
+    for source in (0, cv2.VideoCapture()):
+        with pytest.raises(UserError, match="camera:0"):
+            getattr(color_meter(), method)(source)
 
 
 def test_an_error_in_the_reading_thread_reaches_the_consumer() -> None:

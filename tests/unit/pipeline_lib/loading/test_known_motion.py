@@ -146,13 +146,12 @@ def test_files_streams_and_arrays_keep_the_same_evenly_spaced_frames(tmp_path: P
     options = f"-v error -f rawvideo -pix_fmt rgb24 -s 64x64 -r {fps} -i - -c:v ffv1".split()
     subprocess.run([ffmpeg_executable(), *options, path], input=frames.tobytes(), check=True)
 
-    stream = Stream.of(open_video(str(path)), frame_format, [None])
-    (window,) = sliding_windows([stream], length=100, step=100)
+    (window,) = sliding_windows(Stream(open_video(str(path))), [frame_format], length=1000, step=1000)
 
     expected = list(encode_frames(frames[::step], fps, FrameFormat()))
     for video in (
         decode_file(path, frame_format, 1),
-        window.videos[stream][0],
+        window.encode(frame_format),
         encode_frames(frames, fps, frame_format),
     ):
         assert video.fps == pytest.approx(fps / step, rel=1e-3)

@@ -353,11 +353,10 @@ def test_files_pipes_and_the_flow_command_read_the_same_frames(predictor: Predic
     assert fps == pytest.approx(75) and np.abs(frames[::3, ..., 1].astype(int) - grays(video)).mean() < 2
     with subprocess.Popen(["cat", str(path)], stdout=subprocess.PIPE) as pipe, open(path, "rb") as file:
         for source in (pipe.stdout, file, path):
-            with open_stream(source, 0, predictor.config.frame_format) as stream:
-                (window,) = sliding_windows([stream], length=20, step=1)
-                assert (
-                    window.videos[stream][0].read_frames(range(20)) == video.read_frames(range(20)) and stream.fps == 25
-                )
+            with open_stream(source, 0) as stream:
+                (window,) = sliding_windows(stream, [predictor.config.frame_format], length=60, step=1)
+            streamed = window.encode(predictor.config.frame_format)
+            assert streamed.read_frames(range(20)) == video.read_frames(range(20)) and streamed.fps == 25
 
 
 @SLOW
