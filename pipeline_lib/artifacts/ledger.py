@@ -363,14 +363,18 @@ def claim(folder: Path, digest: str) -> None:
     current = marker.read_text(errors="replace") if marker.is_file() else ""
     if current == digest:
         return
+    running = RUNNING.get()
     if current.isalnum():
         _move(folder, version_folder(folder, current))
-        logger.warning(
-            "warning: not resuming, because the code, the configuration or an input has changed. The unfinished work "
-            f"is kept in {version_folder(folder, current)}"
-        )
+        kept = f"The unfinished work is kept in {version_folder(folder, current)}"
+        if running is not None and "resume" in running.job.parameters:
+            # The training says itself from which step it continues.
+            logger.info(kept)
+        else:
+            logger.warning(
+                f"warning: not resuming, because the code, the configuration or an input has changed. {kept}"
+            )
     _move(version_folder(folder, digest), folder)
-    running = RUNNING.get()
     if running is not None and running.job.stage == "train":
         write_checked_json(folder / CLAIMANT_FILE, running.description)
     write_bytes(marker, digest.encode())

@@ -531,6 +531,8 @@ class Reruns:
             started = read_checked_json(checkpoint.with_name(ledger.CLAIMANT_FILE))
         except UserError:
             return f"note: {checkpoint} will be set aside if its code, configuration or inputs have changed."
+        if job.parameters.get("resume") not in (None, started["parameters"].get("resume")):
+            return f"note: {Path(name).parent} will continue from the checkpoint that `resume` names."
         planned = decision.description or started | {"parameters": job.parameters, "code": self.code_in_key(job.name)}
         changes = describe_changes(started, planned)
         if changes:

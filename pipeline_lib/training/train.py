@@ -6,6 +6,7 @@
 import importlib
 import json
 import logging
+import math
 import shlex
 import shutil
 from collections.abc import Mapping, Sequence
@@ -18,6 +19,7 @@ import torch
 from torch import nn
 
 from pipeline_lib.artifacts.atomic import write_bytes, write_json
+from pipeline_lib.artifacts.checkpoint_files import read_header
 from pipeline_lib.artifacts.checksums import file_digest
 from pipeline_lib.artifacts.layout import SPECIFICATION, TENSORBOARD, TRAINING_LOG, WEIGHTS, Layout
 from pipeline_lib.artifacts.ledger import claim
@@ -391,7 +393,10 @@ def _run_trainer(
         try:
             has_ended = trainer.run()
         except DivergedError as error:
-            advice = _resume_advice(spec, layout, stage.output, checkpoints.last_path or checkpoint)
+            # A checkpoint of the failed step itself holds the very weights that have diverged.
+            candidates = filter(None, [checkpoint, *checkpoints.paths()])
+            earlier = [path for path in candidates if read_header(path).get("step", math.inf) < trainer.step]
+            advice = _resume_advice(spec, layout, stage.output, earlier[-1] if earlier else None)
             raise UserError(f"experiment {spec.experiment}: {error}\n{advice}") from error
         except UserError as error:
             raise UserError(f"experiment {spec.experiment}: {error}") from error
@@ -416,7 +421,7 @@ def _run_trainer(
 def _resume_advice(spec: TrainingSpec, layout: Layout, weights: Path, checkpoint: Path | None) -> str:
     """Name the last good checkpoint of a diverged training, with the command that continues it at a lower rate."""
     if checkpoint is None:
-        return "There is no checkpoint to continue from."
+        return "There is no checkpoint from before that step, so a lower learning rate starts the training again."
     if weights != layout.weights(spec.experiment, spec.split, spec.seed):
         # The workflow does not know a one-off training of `flowdistill train`.
         return f"The last good checkpoint is {checkpoint}. To start from its weights, set `init_from` to that path."

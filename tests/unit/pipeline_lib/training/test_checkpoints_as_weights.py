@@ -144,8 +144,10 @@ def lab(repository: Path, tmp_path: Path) -> Lab:
 def test_the_advice_after_each_divergence_continues_that_run_alone(
     lab: Lab, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    first = diverge(lab.plan(teacher()), 1, capsys)
-    second = diverge(started(lab, teacher(), first), 2, capsys)
+    first = diverge(lab.plan(teacher()), 2, capsys)
+    # The checkpoint after two steps holds the weights that gave the NaN.
+    assert first["resume"]["teacher_demo/1-1"]["path"].endswith("step_000000001.pt")
+    second = diverge(started(lab, teacher(), first), 3, capsys)
     plan = started(lab, teacher(), second)
     replicate = plan.replicate("teacher_demo", seed=1)
     update(plan, replicate.weights)
@@ -170,7 +172,7 @@ def test_a_checkpoint_is_evaluated_predicts_and_teaches_even_after_it_is_pruned(
 ) -> None:
     # The option stands for the one that ImageNet weights turn on, which the experiment below does not set.
     scaled = teacher(model={"options": {"depth_multiplier": 0.0625, "norm_scale": True}})
-    checkpoint = Path(diverge(lab.plan(scaled), 2, capsys)["resume"]["teacher_demo/1-1"]["path"])
+    checkpoint = Path(diverge(lab.plan(scaled), 3, capsys)["resume"]["teacher_demo/1-1"]["path"])
     assert len(load_model(checkpoint, device="cpu").predict(lab.folder / "videos/new.mp4").topk(2)) == 2
 
     configfile = lab.folder / "lab.yaml"
