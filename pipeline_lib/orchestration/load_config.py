@@ -33,7 +33,7 @@ SET = "--set"
 SET_KEY = "set"
 """The key of Snakemake's ``--config`` that holds settings."""
 # Between two settings of one text: blanks, after which a key and `=` follow. A value may hold blanks itself.
-_BETWEEN = re.compile(r"\s+(?=[A-Za-z_][\w.-]*=)")
+_BETWEEN = re.compile(r"\s+(?=[A-Za-z_][\w./-]*=)")
 
 
 _PARSE_ERRORS = (yaml.YAMLError, RecursionError, ValueError)

@@ -151,3 +151,24 @@ def test_training_without_the_videos_gives_the_same_weights(lab: Lab) -> None:
 
     assert artifact_digest(plan.replicate("teacher_demo").weights) == artifact_digest(expected)
     assert time_inference(plan.timing("teacher_demo"), plan.layout.root) == {"networks": {}}
+
+
+@pytest.mark.slow
+def test_fine_tuning_on_another_dataset_needs_neither_the_videos_nor_the_shards(lab: Lab) -> None:
+    update(lab.plan(), lab.plan().replicate("teacher_demo").weights)
+    (lab.folder / "other").mkdir()
+    other = Lab(lab.repository, lab.folder / "other").changes()["datasets"]["mine"]
+    for folder in ("videos", "output/frames", "output/motion"):
+        shutil.rmtree(lab.folder / folder)
+
+    tuned = {"extends": "teacher_demo", "dataset": "other", "init_from": "teacher_demo"}
+    plan = lab.plan(KEEP, {"datasets": {"other": other}, "experiments": {"tuned": tuned}})
+    check_data("The test", plan.datasets_behind("tuned"), plan.configuration.datasets)
+    reruns = Reruns(plan)
+    reruns.request([plan.layout.report("tuned")])
+    Preflight(reruns, print).check()
+    assert {Path(name).parts[1] for name in update(plan, plan.layout.report("tuned"))} == {
+        "other",
+        "tuned",
+        "tuned.html",
+    }

@@ -21,7 +21,7 @@ from pipeline_lib.config.job_specs import ResumeSpec, TrainingSpec
 from pipeline_lib.models.io import as_weights_file, load_weights
 from pipeline_lib.models.pretrained.importer import convert_file
 from pipeline_lib.orchestration.checks.preflight import Preflight
-from pipeline_lib.orchestration.load_config import parse_setting
+from pipeline_lib.orchestration.load_config import of_snakemake, parse_setting
 from pipeline_lib.orchestration.plan import Plan
 from pipeline_lib.orchestration.reruns import Reruns
 from pipeline_lib.tasks.classification.scores import ScoreFile
@@ -125,7 +125,9 @@ def diverge(plan: Plan, step: int, capsys: pytest.CaptureFixture[str]) -> dict[s
         patch.setattr(Trainer, "_forward", poisoned)
         update(plan, plan.replicate("teacher_demo", seed=1).weights)
     command = re.findall(r"flowdistill run teacher_demo .*", capsys.readouterr().err)[-1]
-    return parse_setting(shlex.split(command)[-1], plan.sources.values)
+    # Snakemake gets all settings as one value.
+    _, settings = of_snakemake({"set": f"tracker=null {shlex.split(command)[-1]}"})
+    return parse_setting(settings[1], plan.sources.values)
 
 
 def started(lab: Lab, *changes: dict[str, Any]) -> Plan:
