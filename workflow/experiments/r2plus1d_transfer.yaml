@@ -59,13 +59,13 @@ _tuned: &tuned
   stage: finetune
   frame_format: short128_native
   model: {name: r2plus1d_34}
-  protocols: [ten_clips]
+  protocols: [hundred_clips, ten_clips]   # the first approximates the authors' dense prediction (see the tables' notes)
 
 r2plus1d_34_rgb_sports1m_k400:
   <<: *tuned
   description: "R(2+1)D, 34 layers, 32 frames, RGB, from Sports-1M on Kinetics-400"
   dataset: kinetics400
-  frame_format: short128_30fps
+  frame_format: short128_15fps
   recipe: r2plus1d_finetune
   init_from: r2plus1d_34_32f_rgb_sports1m
 
@@ -73,7 +73,7 @@ r2plus1d_34_flow_sports1m_k400:
   <<: *tuned
   description: "R(2+1)D, 34 layers, 32 frames, Farneback flow, from Sports-1M on Kinetics-400"
   dataset: kinetics400
-  frame_format: short128_30fps
+  frame_format: short128_15fps
   modality: flow
   motion: farneback
   recipe: r2plus1d_finetune
@@ -82,7 +82,7 @@ r2plus1d_34_flow_sports1m_k400:
 r2plus1d_34_two_stream_sports1m_k400:
   description: "R(2+1)D, 34 layers, two-stream, from Sports-1M on Kinetics-400"
   members: [r2plus1d_34_rgb_sports1m_k400, r2plus1d_34_flow_sports1m_k400]
-  protocols: [ten_clips]
+  protocols: [hundred_clips, ten_clips]
 
 _splits: &splits
   <<: *tuned
@@ -107,7 +107,7 @@ r2plus1d_34_flow_sports1m_ucf101:
 r2plus1d_34_two_stream_sports1m_ucf101:
   description: "R(2+1)D, 34 layers, two-stream, from Sports-1M on UCF101, three splits"
   members: [r2plus1d_34_rgb_sports1m_ucf101, r2plus1d_34_flow_sports1m_ucf101]
-  protocols: [ten_clips]
+  protocols: [hundred_clips, ten_clips]
 
 r2plus1d_34_rgb_sports1m_hmdb51:
   <<: *splits
@@ -128,7 +128,7 @@ r2plus1d_34_flow_sports1m_hmdb51:
 r2plus1d_34_two_stream_sports1m_hmdb51:
   description: "R(2+1)D, 34 layers, two-stream, from Sports-1M on HMDB51, three splits"
   members: [r2plus1d_34_rgb_sports1m_hmdb51, r2plus1d_34_flow_sports1m_hmdb51]
-  protocols: [ten_clips]
+  protocols: [hundred_clips, ten_clips]
 
 r2plus1d_34_rgb_k400_ucf101:
   <<: *splits
@@ -149,7 +149,7 @@ r2plus1d_34_flow_k400_ucf101:
 r2plus1d_34_two_stream_k400_ucf101:
   description: "R(2+1)D, 34 layers, two-stream, from Kinetics-400 on UCF101, three splits"
   members: [r2plus1d_34_rgb_k400_ucf101, r2plus1d_34_flow_k400_ucf101]
-  protocols: [ten_clips]
+  protocols: [hundred_clips, ten_clips]
 
 r2plus1d_34_rgb_k400_hmdb51:
   <<: *splits
@@ -170,4 +170,4 @@ r2plus1d_34_flow_k400_hmdb51:
 r2plus1d_34_two_stream_k400_hmdb51:
   description: "R(2+1)D, 34 layers, two-stream, from Kinetics-400 on HMDB51, three splits"
   members: [r2plus1d_34_rgb_k400_hmdb51, r2plus1d_34_flow_k400_hmdb51]
-  protocols: [ten_clips]
+  protocols: [hundred_clips, ten_clips]

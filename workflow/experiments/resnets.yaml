@@ -4,7 +4,7 @@
 _resnet: &resnet
   stage: train_baseline
   dataset: kinetics400
-  frame_format: short128_30fps
+  frame_format: short128_15fps
   recipe: r2plus1d
   protocols: [ten_clips]
 _frames_8: &frames_8 {<<: *resnet, overrides: {sampling: {num_frames: 8}}}
@@ -74,11 +74,13 @@ r2plus1d_18_8f_to_32f_k400:
 r3d_34_16f_k400: {<<: *frames_16, description: "R3D, 34 layers, 16 frames (Fig. 3)", model: {name: r3d_34}}
 r2plus1d_34_16f_k400: {<<: *frames_16, description: "R(2+1)D, 34 layers, 16 frames (Fig. 3)", model: {name: r2plus1d_34}}
 
+# Table 5. The first protocol approximates the authors' dense prediction (see the table's notes).
 r2plus1d_34_rgb_k400:
   <<: *resnet
   description: "R(2+1)D, 34 layers, 32 frames, RGB, from scratch"
   model: {name: r2plus1d_34}
   overrides: {sampling: {num_frames: 32}}
+  protocols: [hundred_clips, ten_clips]
 
 r2plus1d_34_flow_k400:
   <<: *resnet
@@ -88,8 +90,9 @@ r2plus1d_34_flow_k400:
   motion: farneback
   model: {name: r2plus1d_34}
   overrides: {sampling: {num_frames: 32}}
+  protocols: [hundred_clips, ten_clips]
 
 r2plus1d_34_two_stream_k400:
   description: "R(2+1)D, 34 layers, two-stream"
   members: [r2plus1d_34_rgb_k400, r2plus1d_34_flow_k400]
-  protocols: [ten_clips]
+  protocols: [hundred_clips, ten_clips]

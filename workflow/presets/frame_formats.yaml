@@ -8,8 +8,9 @@ frame_formats:
   short256_native: {short_side: 256, jpeg_quality: 75}
   # For AVA, training rescales the short side to between 256 and 320 pixels.
   short320_30fps: {short_side: 320, fps: 30.0, jpeg_quality: 75}
-  # The authors of R(2+1)D resample Kinetics to this frame rate (facebookresearch/VMZ, c2/tutorials/kinetics_train.md).
-  short128_30fps: {short_side: 128, fps: 30.0, jpeg_quality: 75}
+  # The models of R(2+1)D's Tables 2 and 5 were trained on Kinetics at 15 fps, as its first author states in
+  # facebookresearch/VMZ#55. The 30 fps of VMZ's tutorial came with a later paper. UCF101 and HMDB51 keep their own rates.
+  short128_15fps: {short_side: 128, fps: 15.0, jpeg_quality: 75}
   short128_native: {short_side: 128, jpeg_quality: 75}
   short96_native: {short_side: 96, jpeg_quality: 90}
   short64_native: {short_side: 64, jpeg_quality: 90}

@@ -1,7 +1,7 @@
 # yaml-language-server: $schema=../schemas/config.json
 protocols:
   ten_clips: {num_clips: 10, num_crops: 1}
-  # Figure 5b of R(2+1)D evaluates one network with an increasing number of clips per video. Sports-1M uses 100 clips.
+  # Figure 5b of R(2+1)D evaluates one network with an increasing number of clips per video. Tables 4 to 6 use 100 clips.
   one_clip: {num_clips: 1, num_crops: 1}
   five_clips: {num_clips: 5, num_crops: 1}
   twelve_clips: {num_clips: 12, num_crops: 1}

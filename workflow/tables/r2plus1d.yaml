@@ -73,6 +73,8 @@ r2plus1d_table2:
     - >-
       Video accuracy averages the predictions of ten center-cropped clips (section 4.1). The paper gives one parameter
       count for both clip lengths. We count the parameters of the 8-frame network.
+    - &frame_rate
+      The paper gives no frame rate. We use Kinetics at 15 fps, as its first author did (facebookresearch/VMZ#55).
     - >-
       According to the text, R(2+1)D gains 6.3 to 9.8 points over 2D networks on 16 frames. The table implies 6.5 to
       9.8.
@@ -302,10 +304,11 @@ r2plus1d_table5:
     - [r2plus1d_34_two_stream_k400, r2plus1d_34_rgb_k400]
     - [r2plus1d_34_two_stream_sports1m_k400, r2plus1d_34_rgb_sports1m_k400]
   notes:
+    - Following facebookresearch/VMZ, these networks use 32-frame clips. The flow is Farneback's.
+    - *frame_rate
     - >-
-      Following facebookresearch/VMZ, these networks use 32-frame clips. The flow is Farneback's. We evaluate on ten
-      clips per video, as in section 4.4. VMZ mentions dense prediction instead, which the protocol `hundred_clips`
-      approximates.
+      Section 4.4 mentions ten clips per video, but VMZ says that this table averages densely sampled center crops
+      (c2/tutorials/models.md). We report 100 of a video's about 120 possible clips, and also evaluate `ten_clips`.
 
 r2plus1d_table6:
   paper: R(2+1)D
@@ -363,3 +366,6 @@ r2plus1d_table6:
     - >-
       The paper gives no fine-tuning recipe, so we follow the authors' later release (facebookresearch/VMZ). The rows
       labeled Kinetics start from networks that were trained on Kinetics from scratch.
+    - >-
+      The paper gives no protocol for these datasets, and VMZ uses dense prediction (c2/tutorials/hmdb51_finetune.md). We
+      report 100 center crops per video at its own frame rate, and also evaluate `ten_clips`.

@@ -89,7 +89,8 @@ _RESNET_CLIP = {"num_frames": 16, "fps": 15.0, "resize": (128, 171), "crop": 112
 _S3D_CLIP = {"num_frames": 128, "fps": 15.0, "resize": (256, 256), "crop": 224}
 _MVIT_CLIP = {"num_frames": 16, "fps": 7.5, "short_side": (256, 256), "crop": 224}
 _SWIN_CLIP = {"num_frames": 32, "fps": 15.0, "short_side": (256, 256), "crop": 224}
-_VMZ_CLIP = {"num_frames": 32, "fps": 30.0, "resize": (128, 171), "crop": 112}
+# The first author gives the frame rate in facebookresearch/VMZ#55.
+_VMZ_CLIP = {"num_frames": 32, "fps": 15.0, "resize": (128, 171), "crop": 112}
 # One pass over all frames with a center crop: I3D (section 2.5, and evaluate_sample.py in its release) and S3D-G
 # (section 3.2). A Kinetics clip has 250 frames, so only longer videos are split.
 _WHOLE_VIDEO = EvalConfig(num_clips="all_frames", max_clip_frames=300)
