@@ -33,7 +33,7 @@ def _explain_invalid_jpeg() -> Iterator[None]:
 
 
 def read_encoded(shard: "FrameSource", first: int, video_frames: int, requests: Sequence[ClipRequest]) -> list[Encoded]:
-    """Read the JPEGs for clips of one video, with one contiguous read per clip.
+    """Read the JPEGs for clips of one video together, so that overlapping clips share their reads.
 
     A frame that occurs more than once is read once and returned as the same object.
 
@@ -46,13 +46,14 @@ def read_encoded(shard: "FrameSource", first: int, video_frames: int, requests: 
     Returns:
         The JPEGs of each clip, with None for padded frames.
     """
+    clip_indices = [request.indices(video_frames).tolist() for request in requests]
+    needed = sorted(set().union(*clip_indices) - {PADDING})
     encoded: dict[int, memoryview | None] = {PADDING: None}
+    if needed:
+        encoded.update(zip(needed, shard.read_frames([first + index for index in needed]), strict=True))
+
     clips: list[Encoded] = []
-    for request in requests:
-        indices = request.indices(video_frames).tolist()
-        missing = sorted(set(indices).difference(encoded))
-        if missing:
-            encoded.update(zip(missing, shard.read_frames([first + index for index in missing]), strict=True))
+    for request, indices in zip(requests, clip_indices, strict=True):
         jpegs = [encoded[index] for index in indices]
         clips.append(jpegs[::-1] if request.reverse else jpegs)
     return clips

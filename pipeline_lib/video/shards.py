@@ -1,4 +1,4 @@
-"""HDF5 shards that pack the JPEG frames of many videos, so that a clip is one contiguous read.
+"""HDF5 shards that pack the JPEG frames of many videos, so that consecutive frames are one contiguous read.
 
 Layout of ``{shard}.h5``:
 
@@ -24,6 +24,7 @@ import os
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
+from itertools import pairwise
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -68,6 +69,11 @@ def unstack_channels(image: np.ndarray, height: int) -> np.ndarray:
 
 
 _FRAMES_AT_A_TIME = 64
+_OFFSET_BYTES = 8
+_CHECKSUM_BYTES = 4
+# To save seeks, a read may include unused bytes up to this fraction of the requested frames. That keeps a single read
+# for a clip that skips every sixth frame, as when 30 fps are sampled at 25.
+_MAX_UNUSED = 0.25
 _HINT = "the rules extract_frames and extract_motion make it"
 # The dtypes of the video table, in ``ShardVideo`` field order.
 _COLUMNS = {
@@ -280,6 +286,16 @@ class _Tables(NamedTuple):
     rejected: dict[str, str]
 
 
+def _split_at_gaps(indices: Sequence[int], max_skipped: int) -> list[list[int]]:
+    """Split ascending indices wherever more than ``max_skipped`` indices are missing between two of them."""
+    groups = [[indices[0]]]
+    for previous, index in pairwise(indices):
+        if index - previous - 1 > max_skipped:
+            groups.append([])
+        groups[-1].append(index)
+    return groups
+
+
 class Shard:
     """Reader for a finished ``.h5`` shard. Holds a single file descriptor, which is fork-safe.
 
@@ -358,32 +374,55 @@ class Shard:
         return self.read_frames(range(entry.first_frame + start, entry.first_frame + stop))
 
     def read_frames(self, positions: Sequence[int]) -> list[memoryview]:
-        """Read encoded frames by ascending shard-level indices in one contiguous read, verifying only these.
+        """Read and verify encoded frames by ascending shard-level indices.
 
-        This loads neither the video table nor the full offset array (8 bytes per frame, 0.5 GB for Kinetics).
+        Consecutive frames take a single read, because seeks are expensive on a cluster's file system. A read spans a
+        gap only if that adds few bytes. This loads neither the video table nor the full offset array (8 bytes per
+        frame, 0.5 GB for Kinetics).
         """
         layout = self._extents
+        if positions[0] < 0 or positions[-1] >= layout.num_frames:
+            raise self._damaged(positions[0], f"the shard has {layout.num_frames} frames")
+
+        # Offsets and checksums are so much smaller than frames that their reads can span long gaps.
+        mean_frame_bytes = layout.num_bytes / layout.num_frames
+        max_skipped = int(_MAX_UNUSED * mean_frame_bytes / (_OFFSET_BYTES + _CHECKSUM_BYTES))
+        frames = []
+        for group in _split_at_gaps(positions, max_skipped):
+            frames += self._read_group(group)
+        return frames
+
+    def _read_group(self, positions: Sequence[int]) -> list[memoryview]:
+        """Read frames whose offsets and checksums are close enough to take one read each."""
         first = positions[0]
-        count = positions[-1] + 1 - first
-        if first < 0 or first + count > layout.num_frames:
-            raise self._damaged(first, f"the shard has {layout.num_frames} frames")
+        offsets, checksums = self._read_tables(first, positions[-1] + 1 - first)
+        rows = [position - first for position in positions]
 
-        bounds = np.frombuffer(self._bytes(layout.offsets + 8 * first, 8 * (count + 1)), dtype="<i8")
-        # Validate first, since a corrupt offset could request the entire blob.
-        if bounds[0] < 0 or bounds[-1] > layout.num_bytes or np.any(np.diff(bounds) < 0):
-            raise self._damaged(first, "the frame offsets are invalid")
-
-        expected = np.frombuffer(self._bytes(layout.checksums + 4 * first, 4 * count), dtype="<u4").tolist()
-        buffer = memoryview(self._bytes(layout.blob + int(bounds[0]), int(bounds[-1] - bounds[0])))
-        offsets = (bounds - bounds[0]).tolist()
+        used_bytes = sum(offsets[row + 1] - offsets[row] for row in rows)
+        is_dense = offsets[-1] - offsets[0] <= (1 + _MAX_UNUSED) * used_bytes
+        runs = [rows] if is_dense else _split_at_gaps(rows, max_skipped=0)
 
         frames = []
-        for position in positions:
-            frame = buffer[offsets[position - first] : offsets[position - first + 1]]
-            if checksum([frame]) != expected[position - first]:
-                raise self._damaged(position, "its bytes do not match their checksum")
-            frames.append(frame)
+        for run in runs:
+            start = offsets[run[0]]
+            buffer = memoryview(self._bytes(self._extents.blob + start, offsets[run[-1] + 1] - start))
+            for row in run:
+                frame = buffer[offsets[row] - start : offsets[row + 1] - start]
+                if checksum([frame]) != checksums[row]:
+                    raise self._damaged(first + row, "its bytes do not match their checksum")
+                frames.append(frame)
         return frames
+
+    def _read_tables(self, first: int, count: int) -> tuple[list[int], list[int]]:
+        """Read the ``count + 1`` offsets into ``blob`` and the ``count`` checksums of consecutive frames."""
+        layout = self._extents
+        offsets = np.frombuffer(self._bytes(layout.offsets + _OFFSET_BYTES * first, _OFFSET_BYTES * (count + 1)), "<i8")
+        # Validate first, since a corrupt offset could request the entire blob.
+        if offsets[0] < 0 or offsets[-1] > layout.num_bytes or np.any(np.diff(offsets) < 0):
+            raise self._damaged(first, "the frame offsets are invalid")
+
+        checksums = self._bytes(layout.checksums + _CHECKSUM_BYTES * first, _CHECKSUM_BYTES * count)
+        return offsets.tolist(), np.frombuffer(checksums, "<u4").tolist()
 
     def _bytes(self, offset: int, length: int) -> bytes:
         """Read ``length`` bytes at a file offset."""
