@@ -372,11 +372,10 @@ class SlowOptions(_ResNetBaseOptions):
     """Temporal kernel sizes of res2 … res5. MoDist and PySlowFast both use 3 in res4 and res5."""
     width: PositiveInt = 64
     """Width of conv1 and inner width of res2: 64, or 8 for the motion pathway (MoDist, section 3.3)."""
-    frames: Literal["clip", "stacked", "per_frame"] = "clip"
+    frames: Literal["clip", "stacked"] = "clip"
     """How frames are processed.
 
     ``clip`` convolves over time. ``stacked`` stacks frames as channels ("stacking 16 motion frames" in MoDist's text).
-    ``per_frame`` applies a 2D model to each frame and averages (the 1×7² kernels in MoDist's Table 1).
     """
     num_frames: PositiveInt = 16
     """Clip length. Only used with ``stacked``."""
@@ -401,8 +400,8 @@ class SlowOptions(_ResNetBaseOptions):
 
     @model_validator(mode="after")
     def _check_consistency(self) -> Self:
-        if self.frames != "clip" and {*self.temporal_kernels, self.stem_kernel} != {1}:
-            raise ValueError(f"frames: {self.frames} is a 2D network; its temporal kernels must be 1")
+        if self.frames == "stacked" and {*self.temporal_kernels, self.stem_kernel} != {1}:
+            raise ValueError("frames: stacked is a 2D network; its temporal kernels must be 1")
         if self.frames == "stacked" and self.stem_temporal_stride != 1:
             raise ValueError("`frames: stacked` has no time dimension, so `stem_temporal_stride` must be 1")
         if self.stem_init == "differences" and self.stem_kernel == 1:

@@ -81,15 +81,16 @@ _RESNETS: dict[str, dict[str, Any]] = {
 _VISION: dict[str, Any] = {"batch_norm_eps": 1e-5, "width_rule": "torchvision"}
 _RESNETS |= {f"torchvision/{_name}_18": _RESNETS[f"{_name}_18"] | _VISION for _name in ("r3d", "mc3", "r2plus1d")}
 
-# MoDist, Table 1. By default the motion pathway processes frames independently, as the table's kernels (1×7²) and
-# widths imply. Its temporal stride of 2 skips every other frame.
+# MoDist, Table 1, except for the motion stem. The table's 1×7² kernel would skip every other frame at its temporal
+# stride of 2. The release builds both stems with the visual pathway's 5×7² (DualNet in video_model_builder.py of
+# amazon-science/self-supervised-maclr).
 _MODIST: dict[str, Any] = {"stem_kernel": 5, "stem_temporal_stride": 2, "temporal_kernels": [1, 1, 3, 3]}
 _MOTION: dict[str, Any] = {"depth": 50, "temporal_kernels": [1, 1, 1, 1], "width": 8, "dropout": 0.0}
 _SLOWS: dict[str, dict[str, Any]] = {
     "modist_r50": _MODIST | {"depth": 50},
     "modist_r18": _MODIST | {"depth": 18},
     "slow_r50": {"depth": 50, "temporal_kernels": [1, 1, 3, 3]},
-    "modist_motion_r50": _MOTION | {"frames": "per_frame", "stem_temporal_stride": 2},
+    "modist_motion_r50": _MODIST | _MOTION,
     "modist_motion_r50_stacked": _MOTION | {"frames": "stacked", "num_frames": 16},
 }
 # 2D ResNets applied per frame. Imported image checkpoints are stored in this layout.

@@ -1,7 +1,7 @@
 """Slow-only ResNets: MoDist's visual and motion pathways (MoDist, Table 1) and PySlowFast's Slow-R50.
 
 The variants differ in temporal kernel sizes, stem stride, width, depth, and whether the motion pathway stacks its
-frames or processes them independently.
+frames as channels.
 """
 
 import math

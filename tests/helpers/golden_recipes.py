@@ -62,6 +62,9 @@ def lines(replicate: Replicate) -> Iterator[str]:
         if entry.teacher:
             yield f"teacher    {entry.teacher}"
         yield f"objective  {_values(entry.objective.model_dump(mode='json'))}"
+        # The objective's line has only the names of its networks, which would hide a change of their layers.
+        for key, network in training.objective.networks.items():
+            yield f"with       {key}: {_values(network.options)}"
         yield f"clip       {_values(recipe.sampling.model_dump(mode='json'))}"
         yield f"optimizer  {_values(optimizer)}"
         yield f"batch      {recipe.global_batch_size} clips, normalized by {recipe.micro_batch_size}" + (

@@ -200,12 +200,13 @@ def tiny_modist(packed: PackedSet, **changes: object) -> TrainingSpec:
         "bank_size": 10,
         "momentum": 0.9,
         "dimension": 8,
-        # The recorded losses assume heads as wide as the features, and residual blocks that are not zero-initialized.
+        # The recorded losses assume heads as wide as the features, residual blocks that are not zero-initialized, and a
+        # motion stem that sees one frame.
         "hidden_width": None,
         "projection_norm": False,
         "motion_network": {
             "name": "modist_motion_r50",
-            "options": {"depth": 18, "width": 8, "zero_init_final_norm": False},
+            "options": {"depth": 18, "width": 8, "stem_kernel": 1, "zero_init_final_norm": False},
         },
         "motion_frames": 4,
         "motion_stride": 2,

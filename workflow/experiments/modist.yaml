@@ -81,7 +81,7 @@ modist_r18_k400:
   <<: *pretrain
   description: MoDist on Kinetics-400, 18 layers at 128²
   model: {name: modist_r18}
-  overrides: {sampling: {crop: 128, short_side: [128, 160]}}
+  overrides: {sampling: {crop: 128, short_side: [128, 128]}}
 
 rgb_only_k400:
   <<: *pretrain
@@ -266,7 +266,7 @@ modist_r18_ucf101_linear:
   dataset: ucf101
   init_from: modist_r18_k400
   model: {name: modist_r18}
-  overrides: {sampling: {crop: 128, short_side: [128, 160]}}
+  overrides: {sampling: {crop: 128, short_side: [128, 128]}}
   protocols: [thirty_views_128]
 
 modist_r18_hmdb51_linear:
@@ -275,7 +275,7 @@ modist_r18_hmdb51_linear:
   dataset: hmdb51
   init_from: modist_r18_k400
   model: {name: modist_r18}
-  overrides: {steps: 2790, sampling: {crop: 128, short_side: [128, 160]}}
+  overrides: {steps: 2790, sampling: {crop: 128, short_side: [128, 128]}}
   protocols: [thirty_views_128]
 
 modist_r18_ucf101_full:
@@ -284,7 +284,7 @@ modist_r18_ucf101_full:
   dataset: ucf101
   init_from: modist_r18_k400
   model: {name: modist_r18}
-  overrides: {sampling: {crop: 128, short_side: [128, 160]}}
+  overrides: {sampling: {crop: 128, short_side: [128, 128]}}
   protocols: [thirty_views_128]
 
 modist_r18_hmdb51_full:
@@ -293,7 +293,7 @@ modist_r18_hmdb51_full:
   dataset: hmdb51
   init_from: modist_r18_k400
   model: {name: modist_r18}
-  overrides: {steps: 11160, schedule: {warmup_steps: 1897}, sampling: {crop: 128, short_side: [128, 160]}}
+  overrides: {steps: 11160, schedule: {warmup_steps: 1897}, sampling: {crop: 128, short_side: [128, 128]}}
   protocols: [thirty_views_128]
 
 scratch_ucf101_full:

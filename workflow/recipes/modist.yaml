@@ -19,10 +19,11 @@ sampling:
   fps: 30   # TARGET_FPS of the release (amazon-science/self-supervised-maclr, slowfast/config/defaults.py)
   pad_mode: clamp         # PySlowFast, slowfast/datasets/decoder.py, on which the release is built
   crop: 224
-  # This is the default of the released code (TRAIN_AUGMENTATION_STYLE: ResizeCrop), but the authors may have used a
-  # different crop. Their fine-tuning configs sample an area and an aspect ratio, the pretraining config is not public,
-  # and the paper says only "random spatial cropping".
-  short_side: [256, 320]
+  short_side: [256, 256]  # for the center crops of the motion clips
+  # The paper says only "random spatial cropping", and the pretraining config is not public. We infer these ranges from
+  # both released configs (configs/UCF101) and from CVRL's pretraining (tensorflow/models, video_ssl_input.py).
+  area: [0.3, 1.0]
+  aspect: [0.5, 2.0]
   color_jitter: {brightness: 0.4, contrast: 0.4, saturation: 0.4, jitter: 0.8, grayscale_prob: 0.2, blur: 0.5}   # MoDist, section 4.1
 dropout: 0.0
 precision: bfloat16

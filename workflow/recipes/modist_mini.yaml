@@ -16,7 +16,9 @@ sampling:
   fps: 30   # TARGET_FPS of the release (amazon-science/self-supervised-maclr, slowfast/config/defaults.py)
   pad_mode: clamp         # PySlowFast, slowfast/datasets/decoder.py, on which the release is built
   crop: 224
-  short_side: [256, 320]
+  short_side: [256, 256]
+  area: [0.3, 1.0]
+  aspect: [0.5, 2.0]
   color_jitter: {brightness: 0.4, contrast: 0.4, saturation: 0.4, jitter: 0.8, grayscale_prob: 0.2, blur: 0.5}   # MoDist, section 4.1
 dropout: 0.0
 precision: bfloat16

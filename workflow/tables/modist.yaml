@@ -127,6 +127,11 @@ modist_table2:
       The paper gives no learning rate or schedule for either protocol, so we follow the authors' release
       (amazon-science/self-supervised-maclr).
     - The gain over CoCLR on UCF101 is 16.7 points in section 4.2 and 17 points in section 1. The table implies 17.0.
+    - &crop
+      The pretraining crop is not published. We infer 30% to 100% of the area, at aspect ratios from 0.5 to 2, from the
+      release's fine-tuning and from CVRL.
+    - &stem
+      Table 1 gives the motion pathway a 1×7×7 stem, which would ignore every other frame. We use the release's 5×7×7.
 
 modist_table3a:
   paper: MoDist
@@ -160,6 +165,8 @@ modist_table3a:
     - >-
       Section 4.2 specifies 32×8 inputs for UCF101 and HMDB51, but we follow the caption of Table 3, which says 8×8. The
       paper does not list the 60,000 videos of K400-mini.
+    - *crop
+    - *stem
 
 modist_table3b:
   paper: MoDist
@@ -192,6 +199,8 @@ modist_table3b:
     - [modist_mini_hmdb51_linear_8, modist_flow_mini_hmdb51_linear_8]
   notes:
     - The paper gives a motion threshold only for flow edges (0.02), and no value range for the other two inputs.
+    - *crop
+    - *stem
 
 modist_table3c:
   paper: MoDist
@@ -227,6 +236,8 @@ modist_table3c:
       The paper does not say how its Sobel filter is scaled. With the standard kernel, γ = 0.02 rejects almost no clips
       of real video, so "− motion thresh" may give the same result as the first row. The training log shows the effect
       of γ.
+    - *crop
+    - *stem
 
 modist_table3d:
   paper: MoDist
@@ -255,6 +266,9 @@ modist_table3d:
     - [modist_400_epochs_k400_hmdb51_linear_8, modist_200_epochs_k400_hmdb51_linear_8]
     - [modist_k400_ucf101_linear_8, modist_400_epochs_k400_ucf101_linear_8]
     - [modist_k400_hmdb51_linear_8, modist_400_epochs_k400_hmdb51_linear_8]
+  notes:
+    - *crop
+    - *stem
 
 modist_table4:
   paper: MoDist
@@ -284,6 +298,8 @@ modist_table4:
     - >-
       For unspecified settings, such as the number of test views, the paper refers to SlowFast's implementation (section
       4.3).
+    - *crop
+    - *stem
 
 modist_table5:
   paper: MoDist
@@ -305,6 +321,8 @@ modist_table5:
     - >-
       The detector is SlowFast's Faster R-CNN with Table 1's visual pathway as its backbone, on 8×8 clips (section 4.4).
       The paper does not name AVA's version. Person boxes of its authors' detector can be imported (docs/detection.md).
+    - *crop
+    - *stem
 
 modist_table6:
   paper: MoDist
@@ -383,6 +401,8 @@ modist_table6:
     - >-
       The paper specifies neither the videos nor the schedule for each fraction. We scale the number of steps by the
       fraction, with a minimum of 3,000.
+    - *crop
+    - *stem
 
 modist_figure3:
   paper: MoDist

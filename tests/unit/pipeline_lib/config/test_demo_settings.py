@@ -57,11 +57,13 @@ MODIST = SHARED | {
     "motion_kind.training_videos_only": "it only saves flow that pretraining does not read",
     "*.zero_init_final_norm": "residual branches that start at zero learn too late for 600 steps",
     "recipe.sampling.fps": "the synthetic motions are defined per frame",
+    "recipe.sampling.area": "a resized crop would change the speeds, and could cut the small moving object out",
+    "recipe.sampling.aspect": "it would distort the directions of motion",
     "objective.momentum": "an average over 1,000 steps would outlast the training",
     "objective.temperature": "tuned for a bank of 240; benchmarks/modist_heads.yaml runs the default",
     "objective.hidden_width": "the heads are as wide as the features; benchmarks/modist_heads.yaml runs the default",
     "objective.motion_network.options.frames": "stacked frames let a small network see the direction of motion",
-    "objective.motion_network.options.stem_temporal_stride": "stacked frames leave no time axis",
+    "objective.motion_network.options.stem_*": "stacked frames leave no time axis",
 }
 
 

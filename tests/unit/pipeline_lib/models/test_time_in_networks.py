@@ -84,6 +84,7 @@ def test_modist_has_the_shapes_of_table_1() -> None:
 
 def test_the_motion_pathway_is_an_eighth_of_resnet_50() -> None:
     """The reference is torchvision's ResNet-50 with every width divided by 8 (MoDist, section 3.3)."""
+    stem_per_frame = 3 * 8 * 7 * 7
     expected = 256 * 128 + 128
     for name, parameter in torchvision.models.resnet50().named_parameters():
         if name == "conv1.weight":
@@ -95,10 +96,16 @@ def test_the_motion_pathway_is_an_eighth_of_resnet_50() -> None:
     with torch.device("meta"):
         motion = built("modist_motion_r50", 128)
         stacked = built("modist_motion_r50_stacked", 128)
-    assert sum(parameter.numel() for parameter in motion.parameters()) == expected
-    # The first convolution takes 16 frames of three channels instead of one frame.
-    more = 15 * 3 * 8 * 7 * 7
-    assert sum(parameter.numel() for parameter in stacked.parameters()) == expected + more
+    # The first convolution takes 5 frames as in the authors' DualNet, or all 16, instead of one.
+    assert sum(parameter.numel() for parameter in motion.parameters()) == expected + 4 * stem_per_frame
+    assert sum(parameter.numel() for parameter in stacked.parameters()) == expected + 15 * stem_per_frame
+
+
+@pytest.mark.parametrize(("name", "num_frames"), [("modist_r50", 8), ("modist_motion_r50", 16)])
+def test_every_frame_of_a_modist_clip_affects_the_output(name: str, num_frames: int) -> None:
+    clip = torch.rand(1, 3, num_frames, 32, 32, requires_grad=True)
+    small(name).eval()(clip).square().sum().backward()
+    assert clip.grad.abs().sum(dim=(0, 1, 3, 4)).all()
 
 
 @pytest.mark.parametrize("name", ["modist_r50", "modist_r18", "slow_r50", "modist_motion_r50"])

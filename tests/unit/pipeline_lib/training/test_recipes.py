@@ -129,6 +129,12 @@ def test_clip_shapes_and_frame_rates_match_the_papers():
             assert (sampling.fps, sampling.pad_mode) == (30.0, "clamp"), path.stem
 
 
+@pytest.mark.parametrize("name", ["modist", "modist_mini", "modist_linear", "modist_full"])
+def test_modist_uses_the_resized_crop_of_its_release(name):
+    sampling = load(name).sampling
+    assert (sampling.area, sampling.aspect) == ((0.3, 1.0), (0.5, 2.0))
+
+
 def test_modist_fine_tuning_uses_the_released_color_jitter_and_precise_bn():
     full = load("modist_full")
     assert full.sampling.color_jitter == Colors(
