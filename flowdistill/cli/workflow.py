@@ -6,7 +6,7 @@ import shlex
 from contextlib import chdir
 from dataclasses import asdict, replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Literal
+from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 from typer import Argument, Context, Option
 
@@ -239,7 +239,7 @@ def estimate(
     *,
     config: common.ConfigOptions,
 ) -> None:
-    """Estimate the jobs, disk space and compute time of a target."""
+    """Estimate the jobs, disk space, compute time, host memory and read bandwidth of a target."""
     from flowdistill.workflow.terminal import find_profile
     from pipeline_lib.orchestration.estimate import Limits, assumed_durations, speed_range, workload
     from pipeline_lib.orchestration.load_config import find_project
@@ -265,7 +265,10 @@ def estimate(
     rows = []
     for stages in zip(*(workload(plan, target, speeds) for speeds in bounds), strict=True):
         fast, slow = (asdict(stage) | {"days": limits.days(stage)} for stage in stages)
-        del fast["recipe"]
+        del fast["recipe"], fast["sample_bytes"]
+        fast["host_gigabytes"] = limits.host_gigabytes(stages[0])
+        # A slower GPU needs less bandwidth, so this range starts with the pessimistic speed.
+        fast["read_megabytes_per_second"] = [limits.read_bandwidth(stage) for stage in reversed(stages)]
         fast["gpus_per_job"] = limits.placement(stages[0]).gpus if stages[0].gpu_hours else 0
         if fast["gpus_per_job"] > 1:
             fast["basis"] += f", on {fast['gpus_per_job']} GPUs"
@@ -274,6 +277,7 @@ def estimate(
         common.print_json(rows)
         return
 
+    trainings = [row for row in rows if row["host_gigabytes"]]
     totals = {}
     for key in keys:
         low = sum(row[key][0] or 0 for row in rows)
@@ -286,6 +290,8 @@ def estimate(
         ranges = [_format_range(row[key]) for key in keys]
         cells.append([row["stage"], row["what"], str(row["jobs"]), *ranges, row["basis"]])
     print(text_table(("stage", "name", "jobs", "GB", "CPU hours", "GPU hours", "days", "basis"), cells, left=(0, 1, 7)))
+    if trainings:
+        print(f"\nTo keep its GPUs busy, each training job needs:\n{_training_needs(trainings)}")
 
     print(f"\nDays assume {limits.about}. Stages run one after another, and the jobs within a stage run in parallel.")
     for dataset, seconds in assumed_durations(plan, target).items():
@@ -326,6 +332,17 @@ def doctor(
         write_checked_json(plan.layout.speeds(), {"gpu": torch.cuda.get_device_name(), "rates": checks.rates})
         print(f"\n`{suggest('estimate')}` now uses these rates ({plan.layout.speeds()}).")
     return status
+
+
+def _training_needs(rows: list[dict[str, Any]]) -> str:
+    """Format the GPUs, host memory and read bandwidth of the estimate's training rows as a table."""
+    from pipeline_lib.utils.text import text_table
+
+    cells = []
+    for row in rows:
+        bandwidth = _format_range(row["read_megabytes_per_second"])
+        cells.append([row["what"], str(row["gpus_per_job"]), f"{row['host_gigabytes']:.0f}", bandwidth])
+    return text_table(("name", "GPUs", "GB of RAM per node", "MB/s from disk"), cells, left=(0,))
 
 
 def _format_range(bounds: list[float | None]) -> str:

@@ -12,7 +12,7 @@ from pipeline_lib.config.base import Section
 from pipeline_lib.config.models import ModelConfig
 from pipeline_lib.config.proposals import TrainingBoxes
 from pipeline_lib.config.registry import TASKS
-from pipeline_lib.config.training import Recipe
+from pipeline_lib.config.training import Recipe, SamplingConfig
 
 
 class ObjectiveSettings(Section):
@@ -73,6 +73,11 @@ class ObjectiveSettings(Section):
     def reads_motion(self) -> bool:
         """Whether the loss needs motion, independently of the model's and the teacher's inputs."""
         return False
+
+    @property
+    def loss_modalities(self) -> tuple[str, ...]:
+        """The modalities that the loss reads itself, independently of the model's and the teacher's inputs."""
+        return ("flow",) if self.reads_motion else ()
 
     @property
     def distills_logits(self) -> bool:
@@ -148,6 +153,10 @@ class ObjectiveSettings(Section):
     def passes(self) -> int:
         """Cost of a training step in forward passes. A backward pass counts as two."""
         return 1 if self.is_frozen else 3
+
+    def views(self, modality: str, sampling: SamplingConfig) -> list[SamplingConfig]:  # noqa: ARG002
+        """Return the length, stride and size of each clip that a sample has in a modality, given the recipe's."""
+        return [sampling]
 
     def recipe_problems(self, recipe: Recipe) -> Iterator[tuple[str, str]]:
         """Yield ``(key, reason)`` for each recipe setting that is incompatible with this objective."""

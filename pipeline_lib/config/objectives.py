@@ -19,7 +19,7 @@ from pipeline_lib.config.data import builtin_or_plugin, one_of
 from pipeline_lib.config.models import ModelConfig
 from pipeline_lib.config.objective_base import ObjectiveSettings
 from pipeline_lib.config.registry import PLUGINS
-from pipeline_lib.config.training import Recipe
+from pipeline_lib.config.training import Recipe, SamplingConfig
 
 BUILTIN_OBJECTIVES = (
     "classification",
@@ -330,6 +330,12 @@ class MotionDistillation(ObjectiveSettings):
         """Cost including the key encoder's forward pass. The motion pathway (1/8 of the width) is ignored."""
         return super().passes + 1
 
+    def views(self, modality: str, sampling: SamplingConfig) -> list[SamplingConfig]:
+        """Return the query and the key. Motion clips have their own length and stride."""
+        if modality == "flow":
+            sampling = sampling.model_copy(update={"num_frames": self.motion_frames, "stride": self.motion_stride})
+        return [sampling, sampling]
+
     def recipe_problems(self, recipe: Recipe) -> Iterator[tuple[str, str]]:
         yield from super().recipe_problems(recipe)
         if recipe.sampling.spacing == "segments":
@@ -360,7 +366,11 @@ class PluginObjective(ObjectiveSettings):
 
     @property
     def reads_motion(self) -> bool:
-        return "flow" in PLUGINS["objective"][self.name].modalities
+        return "flow" in self.loss_modalities
+
+    @property
+    def loss_modalities(self) -> tuple[str, ...]:
+        return PLUGINS["objective"][self.name].modalities
 
     @property
     def needs_flow(self) -> bool:  # type: ignore[override]

@@ -59,8 +59,8 @@ Batch: TypeAlias = dict[str, Tensor]
 _MMAP_MIN_VIDEOS = 1_000_000
 # A training set of at most this size is decoded only once. Decoding is a sixth of a small network's step.
 _CACHED_BYTES = 2**30
-# Memory budget for prefetched batches: four per worker for D3D, one for MoDist (1 GB per batch).
-_WAITING_BYTES = 8 * 2**30
+# Memory budget for prefetched batches: four per worker for D3D, one for MoDist (0.5 GB per batch on 8 GPUs).
+_WAITING_BYTES = 6 * 2**30
 
 
 class ClipReader:
@@ -398,6 +398,11 @@ def _prepare_worker(_worker: int) -> None:
     use_shared_buffers()
 
 
+def prefetch_factor(num_workers: int, batch_bytes: int) -> int:
+    """Return how many batches of this size each worker may load in advance, from 1 to 4."""
+    return max(1, min(4, _WAITING_BYTES // max(1, num_workers * batch_bytes)))
+
+
 def clip_loader(
     dataset: Dataset[Batch], batches: Iterable[Any], num_workers: int, pin_memory: bool = False, batch_bytes: int = 0
 ) -> Iterator[Batch]:
@@ -424,7 +429,7 @@ def clip_loader(
         num_workers=num_workers,
         collate_fn=shared if num_workers else lambda batch: batch,  # type: ignore[arg-type]
         pin_memory=pin_memory,
-        prefetch_factor=max(1, min(4, _WAITING_BYTES // max(1, num_workers * batch_bytes))) if num_workers else None,
+        prefetch_factor=prefetch_factor(num_workers, batch_bytes) if num_workers else None,
         worker_init_fn=_prepare_worker,
     )
     return receive_batches(loader)

@@ -12,8 +12,8 @@ from torch.utils.data import Dataset
 
 from pipeline_lib.config.job_specs import TrainingSpec
 from pipeline_lib.config.objectives import LabelLoss
-from pipeline_lib.config.registry import streams
 from pipeline_lib.loading.dataset import BalancedVideos, Batch, ClipReader, TrainingClips
+from pipeline_lib.loading.samples import loaded_modalities
 from pipeline_lib.models.base import LOGITS, VideoNetwork
 from pipeline_lib.utils.distributed import DistContext
 
@@ -58,21 +58,13 @@ class TrainingObjective(ABC):
         settings: The spec's ``objective``. Subclasses annotate its type.
         modality: The model's input.
         modalities: What a batch must contain for the model, the teacher and the loss: ``rgb``, ``flow`` or both.
-        num_views: Number of clips per sample and modality.
     """
-
-    num_views = 1
 
     def __init__(self, spec: TrainingSpec) -> None:
         self.spec = spec
         self.settings: Any = spec.objective
         self.modality = spec.modality
-        modalities = streams(spec.modality)
-        if spec.teacher is not None:
-            modalities += streams(spec.teacher.modality)
-        if spec.objective.reads_motion:
-            modalities += ("flow",)
-        self.modalities = tuple(dict.fromkeys(modalities))
+        self.modalities = loaded_modalities(spec)
 
     def attach(self, network: VideoNetwork) -> TrainModule:
         """Wrap the model for training, adding any modules that the objective needs."""

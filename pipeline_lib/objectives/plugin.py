@@ -31,7 +31,6 @@ class FunctionObjective(TrainingObjective):
         super().__init__(spec)
         self.plugin = PLUGINS["objective"][spec.objective.name]
         self.options = dict(self.plugin.options.model_validate(spec.objective.model_extra))
-        self.modalities = tuple(dict.fromkeys(self.modalities + self.plugin.modalities))
 
     def losses(self, student: Forward, batch: Outputs, teacher: Forward | None = None) -> Outputs:
         """Call the registered function, and return its losses with all but ``total`` detached.

@@ -1,4 +1,4 @@
-"""Estimate a target's jobs, disk space, CPU hours and GPU hours per stage.
+"""Estimate a target's jobs, disk space, CPU hours and GPU hours per stage, and what its trainings ask of a node.
 
 The amount of work comes from the configuration, the annotations and any existing manifests. Training time is derived
 from the model's MACs. GPU throughput comes from ``flowdistill doctor`` if it has been measured, and from the GPU's
@@ -8,7 +8,7 @@ memory bandwidth otherwise.
 import math
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import cache
 from pathlib import Path
 from typing import NamedTuple, Self
@@ -26,6 +26,8 @@ from pipeline_lib.config.training import Recipe
 from pipeline_lib.datasets.annotation_files import annotation_paths, read_listing
 from pipeline_lib.datasets.matching import apply_filter
 from pipeline_lib.datasets.schema import all_keyframes
+from pipeline_lib.loading.samples import decoded_frames, loaded_modalities, num_channels, returned_frames, sample_bytes
+from pipeline_lib.loading.sampling import StoredVideo, whole_length
 from pipeline_lib.orchestration.plan import Plan
 from pipeline_lib.orchestration.reruns import Reruns
 from pipeline_lib.orchestration.runtime.profiles import ClusterResources, find_profile_file, open_profile
@@ -55,6 +57,10 @@ BYTES_PER_PIXEL = 0.16
 """Size of an RGB JPEG at quality 75, and of one channel of a flow JPEG at quality 95."""
 ASPECT = 4 / 3
 FPS = 25.0
+RANK_GIGABYTES = 4.0
+"""Host memory that we assume for a training process with PyTorch and the CUDA libraries, apart from its batches."""
+WORKER_GIGABYTES = 0.15
+"""Host memory that we assume for a loader worker apart from its batches. It shares most pages with its parent."""
 
 
 @dataclass(frozen=True)
@@ -64,7 +70,7 @@ class Speeds:
     Attributes:
         gpu_teraflops: Achieved training TFLOP/s of one GPU in eager mode (1 MAC = 2 FLOPs).
         gpu_pairs: TV-L1 throughput of one GPU, in 340×256 frame pairs per second.
-        core_frames: RGB or flow frames that one loader worker decodes per second.
+        core_frames: RGB or flow frames of 256×256 pixels that one loader worker decodes per second.
     """
 
     gpu_teraflops: float
@@ -89,7 +95,11 @@ A100_BANDWIDTH = 2039.0
 
 @dataclass
 class StageCost:
-    """Estimated cost of one stage. Hours are core-hours and GPU-hours, or None if they are unknown."""
+    """Estimated cost of one stage. Hours are core-hours and GPU-hours, or None if they are unknown.
+
+    Only a training has a ``recipe``, the ``read_gigabytes`` that all its jobs read from the shards, and the
+    ``sample_bytes`` of one decoded sample in each modality.
+    """
 
     stage: str
     what: str
@@ -100,6 +110,8 @@ class StageCost:
     basis: str = ""
     rule: str = ""
     recipe: Recipe | None = None
+    read_gigabytes: float = 0.0
+    sample_bytes: Mapping[str, int] = field(default_factory=dict)
 
 
 @dataclass(frozen=True)
@@ -185,6 +197,12 @@ def _stored_fps(plan: Plan, dataset: str, frame_format: str) -> float:
     return plan.configuration.frame_formats[frame_format].fps or config.fps or config.format_entry.fps or FPS
 
 
+def _stored_size(plan: Plan, frame_format: str) -> tuple[int, float]:
+    """Return the typical (height, width) of a frame format's frames."""
+    config = plan.configuration.frame_formats[frame_format]
+    return config.short_side, config.short_side * (1 if config.square else ASPECT)
+
+
 def frames_per_video(plan: Plan, dataset: str, frame_format: str) -> float:
     """Estimate the mean number of stored frames per video.
 
@@ -260,7 +278,7 @@ def _workload(plan: Plan, names: Sequence[str], speeds: Speeds | None) -> list[S
     # Replicates of one experiment differ only in seed and split, so they cost the same.
     counts = Counter(replicate.experiment for replicate in replicates)
     examples = {replicate.experiment: replicate for replicate in replicates}
-    stages += [_training(plan, replicate, counts[name], speeds) for name, replicate in examples.items()]
+    stages += [training_cost(plan, replicate, counts[name], speeds) for name, replicate in examples.items()]
     for name, replicate in examples.items():
         if name in names and (replicate.trained.protocols or replicate.trained.retrieval):
             stages.append(_evaluation(plan, replicate, counts[name], speeds))
@@ -284,8 +302,7 @@ def _extraction(
     size = dataset_size(plan, dataset)
     length = frames_per_video(plan, dataset, frame_format)
     shards = plan.configuration.datasets[dataset].shards
-    config = plan.configuration.frame_formats[frame_format]
-    pixels = config.short_side**2 * (1 if config.square else ASPECT)
+    pixels = math.prod(_stored_size(plan, frame_format))
     # The measured rates are for frames of 340×256 pixels.
     scale = pixels / (340 * 256)
     gigabytes_per_image = BYTES_PER_PIXEL * pixels / 1e9
@@ -375,24 +392,51 @@ def _person_detection(plan: Plan, dataset: str, frame_format: str, name: str, sp
     return _with_hours(stage, gmacs * keyframes, speeds)
 
 
-def _training(plan: Plan, replicate: Replicate, num_replicates: int, speeds: Speeds | None) -> StageCost:
+def _typical_video(plan: Plan, replicate: Replicate) -> StoredVideo:
+    """Describe a video of mean length, as the shards of a replicate store it."""
+    frame_format = replicate.trained.frame_format
+    height, width = _stored_size(plan, frame_format)
+    num_frames = max(1, round(frames_per_video(plan, replicate.dataset, frame_format)))
+    return StoredVideo(0, num_frames, height, round(width), _stored_fps(plan, replicate.dataset, frame_format))
+
+
+def training_cost(plan: Plan, replicate: Replicate, num_replicates: int, speeds: Speeds | None) -> StageCost:
+    """Estimate the cost of training an experiment. With GPUs, the CPU hours are those of the data loader.
+
+    Args:
+        plan: The plan that defines the experiment.
+        replicate: One of its replicates.
+        num_replicates: How many are trained.
+        speeds: The throughput of a GPU, or None to estimate for CPUs.
+    """
+    spec = replicate.training
     recipe = replicate.recipe
     if recipe.epochs is not None:
         recipe = recipe.in_steps(round(dataset_size(plan, replicate.dataset).train * replicate.trained.train_fraction))
     gmacs = replicate.objective.passes * _gmacs(replicate) + (_gmacs(replicate.teacher) if replicate.teacher else 0.0)
-    clips = num_replicates * recipe.num_steps * recipe.global_batch_size
+    num_samples = num_replicates * recipe.num_steps * recipe.global_batch_size
+
     stage = StageCost("training", replicate.experiment, num_replicates, rule=replicate.trained.stage, recipe=recipe)
     stage.basis = f"{recipe.steps:,} steps × {recipe.global_batch_size} clips × {gmacs:.1f} GMACs"
-    has_rgb = any("rgb" in streams(source.trained.modality) for source in (replicate, replicate.teacher) if source)
-    num_rgb_frames = has_rgb * recipe.sampling.num_frames * (2 if recipe.sampling.frame_offset else 1)
-    frames = clips * (num_rgb_frames + replicate.reads_motion * recipe.sampling.num_frames)
-    stage.cpu_hours = frames / (speeds.core_frames if speeds else TRAINED_FRAMES_PER_CORE) / 3600
-    return _with_hours(stage, gmacs * clips, speeds)
+    stage.sample_bytes = sample_bytes(spec)
+
+    video = _typical_video(plan, replicate)
+    pixels = video.height * video.width
+    cpu_seconds = 0.0
+    for modality in loaded_modalities(spec):
+        num_decoded = num_samples * decoded_frames(spec, modality, video)
+        # A motion frame stores each channel as an image of its own.
+        images_per_frame = 1 if modality == "rgb" else num_channels(spec, modality)
+        stage.read_gigabytes += num_decoded * images_per_frame * pixels * BYTES_PER_PIXEL / 1e9
+        if speeds:
+            cpu_seconds += num_decoded * pixels / 256**2 / speeds.core_frames
+        else:
+            cpu_seconds += num_samples * returned_frames(spec, modality) / TRAINED_FRAMES_PER_CORE
+    stage.cpu_hours = cpu_seconds / 3600
+    return _with_hours(stage, gmacs * num_samples, speeds)
 
 
 def _evaluation(plan: Plan, replicate: Replicate, num_replicates: int, speeds: Speeds | None) -> StageCost:
-    from pipeline_lib.loading.sampling import whole_length
-
     experiment = replicate.trained
     sampling = replicate.recipe.sampling
     size = dataset_size(plan, replicate.dataset)
@@ -422,6 +466,26 @@ def _evaluation(plan: Plan, replicate: Replicate, num_replicates: int, speeds: S
         "evaluation", replicate.experiment, num_replicates * len(evaluations), rule="evaluate_run", basis=basis
     )
     return _with_hours(stage, num_replicates * gmacs, speeds)
+
+
+def _rank_gigabytes(tensor_bytes: Sequence[int], num_workers: int) -> float:
+    """Estimate the peak host memory of one training process and its loaders, given the size of a batch's tensors."""
+    from pipeline_lib.loading.dataset import prefetch_factor
+    from pipeline_lib.loading.eval_clips import PIXELS_PER_PASS, ProtocolClips
+
+    def loader_gigabytes(sizes: Sequence[int], prefetch: int) -> float:
+        # A prefetched batch has a buffer in its worker's shared memory, and a pinned copy. Two more copies are in use.
+        num_prefetched = num_workers * prefetch
+        # PyTorch's allocator of pinned memory rounds each size up to a power of two.
+        pinned = sum(2 ** math.ceil(math.log2(size)) for size in sizes)
+        return num_workers * WORKER_GIGABYTES + (num_prefetched * sum(sizes) + (num_prefetched + 2) * pinned) / 1e9
+
+    training = loader_gigabytes(tensor_bytes, prefetch_factor(num_workers, sum(tensor_bytes)))
+    # Validation starts a second loader while the first is waiting. It loads only the model's input, one pass at a time.
+    pass_bytes = 3 * PIXELS_PER_PASS
+    prefetch = prefetch_factor(num_workers, pass_bytes * ProtocolClips.passes_per_read)
+    validation = loader_gigabytes([min(tensor_bytes[0], pass_bytes)], prefetch)
+    return RANK_GIGABYTES + training + validation
 
 
 _SHARE_CORES = ("manifest", "extract_frames", "extract_motion", "extract_motion_on_cpu")
@@ -485,16 +549,39 @@ class Limits:
         limit = self.gpus if isinstance(self.gpus, GpuLimit) else self.gpus.limit(stage.rule)
         return limit.place(stage.recipe)
 
+    def threads_per_node(self, stage: StageCost) -> int:
+        """Return the cores that each job of a stage requests on each of its nodes."""
+        is_shared = self.cores is not None and stage.rule in _SHARE_CORES
+        threads = max(1, (self.cores or 1) // max(2, stage.jobs)) if is_shared else 1
+        if isinstance(self.gpus, ClusterResources):
+            threads = self.gpus.threads(stage.rule, self.placement(stage)) or threads
+        return self.threads.get(stage.rule, threads)
+
+    def read_bandwidth(self, stage: StageCost) -> float | None:
+        """Return the MB/s that one training job must read to keep its GPUs busy, or None for any other job."""
+        if stage.recipe is None or not stage.gpu_hours:
+            return None
+        return 1000 * stage.read_gigabytes * self.placement(stage).gpus / (3600 * stage.gpu_hours)
+
+    def host_gigabytes(self, stage: StageCost) -> float | None:
+        """Estimate the peak host memory per node of a training job on GPUs, or return None for any other job."""
+        if stage.recipe is None or not stage.gpu_hours:
+            return None
+        placement = self.placement(stage)
+        cores = self.cores or self.threads_per_node(stage)
+        num_workers = max(1, min(CORES_PER_GPU, cores // placement.gpus_per_node) - 1)
+        batch_size = stage.recipe.micro_batch_sizes[0]
+        if stage.recipe.sync_bn:
+            batch_size = math.ceil(batch_size / placement.gpus)
+        tensor_bytes = [batch_size * num_bytes for num_bytes in stage.sample_bytes.values()]
+        return placement.gpus_per_node * _rank_gigabytes(tensor_bytes, num_workers)
+
     def days(self, stage: StageCost) -> float | None:
         """Estimate the wall-clock days of a stage, or return None if its hours are unknown."""
         if stage.cpu_hours is None or stage.gpu_hours is None:
             return None
-        is_shared = self.cores is not None and stage.rule in _SHARE_CORES
-        threads = max(1, (self.cores or 1) // max(2, stage.jobs)) if is_shared else 1
         placement = self.placement(stage)
-        if isinstance(self.gpus, ClusterResources):
-            threads = self.gpus.threads(stage.rule, placement) or threads
-        threads = placement.nodes * self.threads.get(stage.rule, threads)
+        threads = placement.nodes * self.threads_per_node(stage)
 
         parallel = stage.jobs
         if self.cores is not None:

@@ -255,12 +255,6 @@ def training_clips(index: ClipIndex, objective: TrainingObjective, spec: Trainin
     return objective.training_clips(reader, flip_mode != "forbidden", no_flip_labels)
 
 
-def clip_bytes(spec: TrainingSpec, objective: TrainingObjective) -> int:
-    """Return the size of one sample's pixels in bytes, assuming three channels per modality and view."""
-    sampling = spec.recipe.sampling
-    return 3 * sampling.num_frames * sampling.crop**2 * len(objective.modalities) * objective.num_views
-
-
 @dataclass(frozen=True)
 class MicroBatches:
     """Factory for loaders of uint8 micro-batches. ``clips`` is indexed by global sample, of ``clip_bytes`` each."""

@@ -40,6 +40,7 @@ from pipeline_lib.config.registry import streams
 from pipeline_lib.config.root import Hardware
 from pipeline_lib.config.stage_modules import TEACHER, training_modules
 from pipeline_lib.loading.index import ClipIndex
+from pipeline_lib.loading.samples import sample_bytes
 from pipeline_lib.loading.sampling import INITIALIZATION, generator
 from pipeline_lib.loading.training_clips import summarize_index, summarize_manifest
 from pipeline_lib.models import batch_norm
@@ -54,7 +55,6 @@ from pipeline_lib.training.checkpoints import EXIT_INTERRUPTED, CheckpointPolicy
 from pipeline_lib.training.collapse import CollapseMonitor
 from pipeline_lib.training.inputs import (
     MicroBatches,
-    clip_bytes,
     open_train_index,
     open_val_index,
     plan_batches,
@@ -172,7 +172,7 @@ def _micro_batches(
     workers = loader_workers(num_workers, device, ranks.local_world_size)
     # Copying shards to `hardware.local_disk` can take hours longer on one node than on another.
     clips = ranks.without_timeout(partial(training_clips, index, objective, spec), device)
-    return MicroBatches(clips, plan, workers, device.type == "cuda", clip_bytes(spec, objective))
+    return MicroBatches(clips, plan, workers, device.type == "cuda", sum(sample_bytes(spec).values()))
 
 
 def _validation(

@@ -64,5 +64,6 @@ set-resources:
     launcher: torchrun.sh                     # starts one process per GPU
   train_baseline: *training
   distill: *training
-  pretrain: *training
-  finetune: {max_gres: "gpu:1", threads_per_gpu: 16, mem_mb: 64000, runtime: 480, launcher: torchrun.sh}
+  # MoDist's batches of 1,024 videos wait in shared and in pinned memory (`flowdistill estimate` shows what a job needs).
+  pretrain: {<<: *training, mem_mb: "max(32000, 3000 * threads)"}
+  finetune: {max_gres: "gpu:1", threads_per_gpu: 16, mem_mb: 64000, runtime: "480 * min(attempt, 3)", launcher: torchrun.sh}

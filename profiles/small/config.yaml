@@ -59,8 +59,10 @@ set-resources:
   infer: {runtime: 120, mem_mb: "16000 * min(attempt, 3)", max_gres: "gpu:1"}   # predict and features with --profile
   # Training memory does not grow with retries: most of them follow a time limit, and SLURM refuses more than a node has.
   # One process on one GPU: no `launcher` is needed.
-  train_teacher: &training {runtime: 240, mem_mb: 32000, max_gres: "gpu:1"}
+  # The time limit grows from 4 to 24 hours, because the longest trainings need 400 hours on one GPU. If your partition
+  # allows less than 24 hours, lower the 6 and raise `retries`.
+  train_teacher: &training {runtime: "240 * min(attempt, 6)", mem_mb: 32000, max_gres: "gpu:1"}
   train_baseline: *training
   distill: *training
-  pretrain: *training
+  pretrain: {<<: *training, mem_mb: 48000}
   finetune: *training

@@ -19,7 +19,7 @@ from pipeline_lib.models.base import LOGITS, ProjectionHead, VideoNetwork
 from pipeline_lib.models.build import build_model
 from pipeline_lib.objectives.base import Forward, Outputs, TrainingObjective, TrainModule
 from pipeline_lib.objectives.modist.contrastive_loss import EMPTY, MOTION, VISUAL, MemoryBank, MoDistLoss, embed
-from pipeline_lib.objectives.modist.views import NUM_VIEWS, PairedClips
+from pipeline_lib.objectives.modist.views import PairedClips
 from pipeline_lib.utils.distributed import DistContext
 
 logger = logging.getLogger(__name__)
@@ -184,7 +184,6 @@ class MotionDistillationObjective(TrainingObjective):
     """MoDist's loss L = Lv + Lm + Lmv (equation 3), or a subset of its terms."""
 
     settings: MotionDistillation
-    num_views = NUM_VIEWS
 
     def training_clips(self, reader: ClipReader, flip: bool, no_flip_labels: frozenset[int]) -> PairedClips:  # noqa: ARG002
         """Build the dataset of two views per video."""

@@ -272,10 +272,16 @@ def test_command_prints_a_table_and_json(
     )
     text = capsys.readouterr().out
     assert "1,300 videos by the lists" in text and "teacher_k400" in text and "100 jobs at a time" in text
+    assert "MB/s" in text
     # Without a target, the estimate covers the selected experiments, like `report`.
     assert main(["estimate", "--configfile", str(overlay), "--set", "select=[distill_k400]", "--json"]) == 0
     rows = json.loads(capsys.readouterr().out)
     assert {row["stage"] for row in rows} == {"manifest", "frames", "motion", "training", "evaluation"}
+    assert main(["estimate", "distill_k400", "--configfile", str(overlay), "--profile", "slurm", "--json"]) == 0
+    rows = {row["what"]: row for row in json.loads(capsys.readouterr().out) if row["host_gigabytes"]}
+    assert set(rows) == {"teacher_k400", "baseline_k400", "d3d_k400"}
+    slow, fast = rows["d3d_k400"]["read_megabytes_per_second"]
+    assert 0 < slow < fast
     assert main(["estimate", "distil_k400"]) == 2
     assert "distill_k400" in capsys.readouterr().err
     assert main(["estimate", "distill_k400"]) == 2

@@ -58,12 +58,12 @@ def test_workers_start_while_opencv_has_threads() -> None:
     assert len(list(clip_loader(Clips(), BATCHES, 1))) == len(BATCHES)  # type: ignore[arg-type]
 
 
-@pytest.mark.parametrize(("gigabytes", "waiting"), [(0, 4), (1, 4), (2, 2), (9, 1)])
+@pytest.mark.parametrize(("gigabytes", "waiting"), [(0, 4), (0.75, 4), (1.5, 2), (9, 1)])
 def test_fewer_batches_are_prefetched_if_they_are_large(
-    monkeypatch: pytest.MonkeyPatch, gigabytes: int, waiting: int
+    monkeypatch: pytest.MonkeyPatch, gigabytes: float, waiting: int
 ) -> None:
     monkeypatch.setattr("pipeline_lib.loading.dataset.receive_batches", lambda loader: loader)
-    loader = clip_loader(Clips(), BATCHES, 2, batch_bytes=gigabytes * 2**30)  # type: ignore[arg-type]
+    loader = clip_loader(Clips(), BATCHES, 2, batch_bytes=int(gigabytes * 2**30))  # type: ignore[arg-type]
     assert loader.prefetch_factor == waiting  # type: ignore[attr-defined]
 
 

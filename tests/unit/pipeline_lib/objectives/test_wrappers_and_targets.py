@@ -21,7 +21,7 @@ from pipeline_lib.models.base import ClipInput, PooledHead, StagedNetwork
 from pipeline_lib.objectives.base import batch_top1, cross_entropy
 from pipeline_lib.objectives.detection import DetectionObjective, box_losses
 from pipeline_lib.objectives.flow_histograms import flow_histograms
-from pipeline_lib.training.inputs import clip_bytes, open_train_index, training_clips
+from pipeline_lib.training.inputs import open_train_index, training_clips
 from pipeline_lib.training.train import build_objective
 
 LOGITS = torch.tensor([[2.0, 0.0, -1.0], [0.5, 1.5, 1.0]])
@@ -204,13 +204,6 @@ def test_flow_histograms_grow_linearly_with_noise_and_as_the_square_root_of_moti
     speeds = torch.tensor([0.002, 0.008, 1, 4])
     totals = flow_histograms(speeds.view(4, 1, 1, 1).expand(4, 2, 8, 8)).sum(dim=(1, 2, 3))
     assert (totals[1::2] / totals[::2]).tolist() == pytest.approx([4, 2], rel=0.02)
-
-
-def test_the_estimated_sample_size_matches_its_pixels(packed):
-    spec = tiny_training(packed)
-    objective = build_objective(spec)
-    clips = training_clips(open_train_index(spec, packed.layout, objective), objective, spec)
-    assert clip_bytes(spec, objective) == clips.__getitems__([0])["rgb"].nbytes
 
 
 @pytest.mark.parametrize(

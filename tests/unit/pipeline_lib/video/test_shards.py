@@ -3,8 +3,13 @@
 import pickle
 import tempfile
 import time
+from collections.abc import Sequence
+from itertools import accumulate
 from pathlib import Path
+from typing import NamedTuple
+from unittest import mock
 
+import numpy as np
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -156,6 +161,66 @@ def test_a_kill_while_the_tables_are_written_loses_no_video(tmp_path: Path, monk
         assert part.resumed == 2
         part.finish({"made": "here"}, ["v", "w"])
     assert final.read_bytes() == (tmp_path / "whole.h5").read_bytes()
+
+
+class Reads(NamedTuple):
+    """The frames that a shard returned, and the number and bytes of the reads from its file."""
+
+    frames: list[bytes]
+    num_reads: int
+    num_bytes: int
+
+
+@pytest.fixture(scope="module")
+def long_video(tmp_path_factory: pytest.TempPathFactory) -> tuple[Shard, list[bytes]]:
+    """Write a shard with one video of 3,000 frames of about 2 KB."""
+    random = np.random.default_rng(0)
+    frames = [random.bytes(size) for size in random.integers(1900, 2100, 3000)]
+    path = tmp_path_factory.mktemp("shard") / "long.h5"
+    _write(path, {"a": frames}, ["a"])
+    return Shard(path), frames
+
+
+def _read_counted(shard: Shard, positions: Sequence[int]) -> Reads:
+    with mock.patch.object(shards, "read_at", wraps=shards.read_at) as read_at:
+        frames = [bytes(frame) for frame in shard.read_frames(positions)]
+    return Reads(frames, read_at.call_count, sum(call.args[1] for call in read_at.call_args_list))
+
+
+@settings(max_examples=100, deadline=None)
+@given(st.integers(0, 99), st.lists(st.one_of(st.just(1), st.integers(1, 9), st.integers(1, 140)), max_size=20))
+def test_any_frames_are_read_with_few_unused_bytes(
+    long_video: tuple[Shard, list[bytes]], start: int, gaps: list[int]
+) -> None:
+    shard, stored = long_video
+    positions = list(accumulate(gaps, initial=start))
+    reads = _read_counted(shard, positions)
+    assert reads.frames == [stored[position] for position in positions]
+    assert reads.num_bytes <= 1.3 * sum(map(len, reads.frames))
+    # At worst, each run of consecutive frames reads its offsets, its checksums and its frames.
+    assert reads.num_reads <= 3 * (1 + sum(gap > 1 for gap in gaps))
+
+
+@pytest.mark.parametrize(
+    ("positions", "num_frame_reads"),
+    [
+        (range(100, 164), 1),
+        ([round(1.2 * frame) for frame in range(64)], 1),
+        (range(0, 64, 8), 8),
+        ([0, 1, 2, 20, 21, 22], 2),
+    ],
+)
+def test_a_clip_reads_its_tables_once_and_each_run_of_frames_once(
+    long_video: tuple[Shard, list[bytes]], positions: Sequence[int], num_frame_reads: int
+) -> None:
+    assert _read_counted(long_video[0], positions).num_reads == 2 + num_frame_reads
+
+
+def test_a_strided_read_verifies_its_frames(long_video: tuple[Shard, list[bytes]], tmp_path: Path) -> None:
+    shard, stored = long_video
+    (tmp_path / "damaged.h5").write_bytes(shard.path.read_bytes().replace(stored[16], stored[16][::-1]))
+    with pytest.raises(UserError, match="frame 16"):
+        Shard(tmp_path / "damaged.h5").read_frames(range(0, 64, 8))
 
 
 def test_out_of_range_reads_and_invalid_shards_are_refused(tmp_path: Path) -> None:
