@@ -42,16 +42,12 @@ def shipped_trainings(repository: Path, packed: PackedSet) -> Iterator[TrainingS
     table.write_text("path,label\n1.mp4,a\n2.mp4,b\n")
     dataset = {"format": "table", "annotations": {"train": str(table)}, "probe": "none"}
     presets = {name: {"preset": name} for name in ("gpu", "small")}
-    plan = load_plan(
-        repository,
-        [],
-        {"datasets": dict.fromkeys(presets, dataset), "distillations": presets},
-        requested=["distill_gpu", "distill_small"],
-    )
+    own_data = {"datasets": dict.fromkeys(presets, dataset), "distillations": presets}
+    plans = [load_plan(repository), load_plan(repository, [], own_data, requested=["distill_gpu", "distill_small"])]
+    specs = [plan.replicates(name)[0].training for plan in plans for name in trained_names(plan)]
 
     trainings = {}
-    for name in trained_names(plan):
-        spec = plan.replicates(name)[0].training
+    for spec in specs:
         teacher_sampling = spec.teacher and spec.teacher.recipe.sampling
         key = (spec.objective.name, loaded_modalities(spec), spec.recipe.sampling, teacher_sampling)
         trainings.setdefault(repr(key), spec)

@@ -1,14 +1,15 @@
 """Test the estimate of what a training asks of its node, and that the shipped profiles provide it."""
 
+from collections.abc import Callable
 from pathlib import Path
 
 import pytest
 import yaml
 from golden_recipes import trained_names
 
-from pipeline_lib.artifacts.checksums import write_checked_json
-from pipeline_lib.orchestration.estimate import GPU_RANGE, Limits, Speeds, StageCost, training_cost
-from pipeline_lib.orchestration.plan import Plan, load_plan
+from pipeline_lib.orchestration import estimate
+from pipeline_lib.orchestration.estimate import GPU_RANGE, DatasetSize, Limits, Speeds, StageCost, training_cost
+from pipeline_lib.orchestration.plan import Plan
 from pipeline_lib.planning.placement import min_gpus
 
 pytestmark = pytest.mark.slow
@@ -17,15 +18,17 @@ pytestmark = pytest.mark.slow
 LOST_MINUTES_PER_ATTEMPT = 10
 
 
-@pytest.fixture(scope="module")
-def plan(repository: Path, tmp_path_factory: pytest.TempPathFactory) -> Plan:
-    """Plan the shipped experiments as if each dataset had a manifest. Their recipes count steps, not epochs."""
-    plan = load_plan(repository, [], {"output": str(tmp_path_factory.mktemp("output"))})
-    for name, dataset in plan.configuration.datasets.items():
-        if dataset.synthetic is None:
-            summary = {"digest": "0" * 64, "classes": ["a"], "status": {"accepted": 240_000}}
-            write_checked_json(plan.layout.summary(name), summary)
-    return plan
+@pytest.fixture
+def plan(planned: Callable[[], Plan], monkeypatch: pytest.MonkeyPatch) -> Plan:
+    """Plan the shipped experiments without their annotations. The papers' recipes count steps, not videos."""
+    count_videos = estimate.dataset_size
+
+    def dataset_size(plan: Plan, dataset: str) -> DatasetSize:
+        is_synthetic = plan.configuration.datasets[dataset].synthetic is not None
+        return count_videos(plan, dataset) if is_synthetic else DatasetSize(260_000, 240_000, "Kinetics-400")
+
+    monkeypatch.setattr(estimate, "dataset_size", dataset_size)
+    return planned()
 
 
 def cost(plan: Plan, experiment: str, speeds: Speeds) -> StageCost:
