@@ -65,5 +65,5 @@ set-resources:
   train_baseline: *training
   distill: *training
   # MoDist's batches of 1,024 videos wait in shared and in pinned memory (`flowdistill estimate` shows what a job needs).
-  pretrain: {<<: *training, mem_mb: "max(32000, 3000 * threads)"}
+  pretrain: {<<: *training, mem_mb: "max(32000, 3500 * threads)"}
   finetune: {max_gres: "gpu:1", threads_per_gpu: 16, mem_mb: 64000, runtime: "480 * min(attempt, 3)", launcher: torchrun.sh}

@@ -175,22 +175,23 @@ flow_predictor_mini:
   description: "S3D-G with 3D CNN flow on Mini-Kinetics-200, first part: the layers up to 3A learn TV-L1"
   init_from: teacher_mini
 
+# The second part is as long as a training from scratch, so it uses a rule that may have several GPUs.
 s3dg_predicted_flow_k400:
   <<: *k400
   description: "S3D-G with 3D CNN flow: flow predictor and temporal stream, trained end to end"
-  stage: finetune
+  stage: train_baseline
   model: *predicted_flow
   init_from: flow_predictor_k400
 s3dg_predicted_flow_k600:
   <<: *k600
   description: "S3D-G with 3D CNN flow on Kinetics-600: flow predictor and temporal stream, end to end"
-  stage: finetune
+  stage: train_baseline
   model: *predicted_flow
   init_from: flow_predictor_k600
 s3dg_predicted_flow_mini:
   <<: *mini
   description: "S3D-G with 3D CNN flow on Mini-Kinetics-200: flow predictor and temporal stream, end to end"
-  stage: finetune
+  stage: train_baseline
   model: *predicted_flow
   init_from: flow_predictor_mini
 
@@ -213,19 +214,19 @@ flow_predictor_simple_mini:
 s3dg_predicted_flow_simple_k400:
   <<: *k400
   description: "S3D-G with 3D CNN flow (Simple decoder): flow predictor and temporal stream, trained end to end"
-  stage: finetune
+  stage: train_baseline
   model: *simple_flow
   init_from: flow_predictor_simple_k400
 s3dg_predicted_flow_simple_k600:
   <<: *k600
   description: "S3D-G with 3D CNN flow on Kinetics-600 (Simple decoder): predictor and temporal stream, end to end"
-  stage: finetune
+  stage: train_baseline
   model: *simple_flow
   init_from: flow_predictor_simple_k600
 s3dg_predicted_flow_simple_mini:
   <<: *mini
   description: "S3D-G with 3D CNN flow on Mini-Kinetics-200 (Simple decoder): predictor and temporal stream, end to end"
-  stage: finetune
+  stage: train_baseline
   model: *simple_flow
   init_from: flow_predictor_simple_mini
 
