@@ -71,7 +71,7 @@ def test_every_experiment_keeps_its_batches_on_the_gpus_that_are_requested_and_e
         # Only MoDist's pretraining on a single GPU is refused.
         assert num_gpus >= min_gpus(recipe) or (gpus, rule) == (1, "pretrain")
 
-        cost = estimate._training(plan, replicate, 1, estimate.Speeds(1.0, 1.0))
+        cost = estimate.training_cost(plan, replicate, 1, estimate.Speeds(1.0, 1.0))
         for limits in machines:
             assert limits.days(cost) == pytest.approx(cost.gpu_hours / num_gpus / 24), replicate
 
