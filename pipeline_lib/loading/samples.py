@@ -4,12 +4,14 @@ The trainer sizes its prefetching with these figures, and the estimate derives t
 the host memory from them.
 """
 
+from functools import cache
+
 import numpy as np
 
 from pipeline_lib.config.job_specs import TrainingSpec
 from pipeline_lib.config.registry import CHANNELS, streams
 from pipeline_lib.config.training import SamplingConfig
-from pipeline_lib.loading.sampling import AUGMENTATION, PADDING, StoredVideo, generator, num_uniform, random_request
+from pipeline_lib.loading.sampling import PADDING, StoredVideo, num_uniform, random_request
 
 # The number of distinct frames varies between clips only where they are interpolated or sampled from short segments.
 _NUM_DRAWS = 32
@@ -69,16 +71,20 @@ def decoded_frames(spec: TrainingSpec, modality: str, video: StoredVideo) -> flo
         modality: One of its ``loaded_modalities``.
         video: A video of typical length and frame rate.
     """
+    return sum(_distinct_frames(sampling, modality, video) for sampling in _views(spec, modality))
+
+
+@cache
+def _distinct_frames(sampling: SamplingConfig, modality: str, video: StoredVideo) -> float:
+    """Count the stored frames of a clip, on average over clips that the loader's own sampler draws."""
     num_frames = 0
-    for sampling in _views(spec, modality):
-        draws = generator(spec.seed, AUGMENTATION, 0).random((_NUM_DRAWS, num_uniform(sampling)))
-        for uniform in draws:
-            request = random_request(sampling, uniform, video, sample=0, label=-1, mirrored=False)
-            if modality == "rgb":
-                request = request.as_pairs(video.num_frames) if request.frame_offset else request
-                positions = request.positions(video.num_frames)
-            else:
-                positions = request.indices(video.num_frames)
-            neighbors = np.union1d(np.floor(positions), np.ceil(positions))
-            num_frames += int(np.count_nonzero(neighbors != PADDING))
+    for uniform in np.random.default_rng(0).random((_NUM_DRAWS, num_uniform(sampling))):
+        request = random_request(sampling, uniform, video, sample=0, label=-1, mirrored=False)
+        if modality == "rgb":
+            request = request.as_pairs(video.num_frames) if request.frame_offset else request
+            positions = request.positions(video.num_frames)
+        else:
+            positions = request.indices(video.num_frames)
+        neighbors = np.union1d(np.floor(positions), np.ceil(positions))
+        num_frames += int(np.count_nonzero(neighbors != PADDING))
     return num_frames / _NUM_DRAWS

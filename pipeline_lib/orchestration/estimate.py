@@ -477,7 +477,7 @@ def _rank_gigabytes(tensor_bytes: Sequence[int], num_workers: int) -> float:
         # A prefetched batch has a buffer in its worker's shared memory, and a pinned copy. Two more copies are in use.
         num_prefetched = num_workers * prefetch
         # PyTorch's allocator of pinned memory rounds each size up to a power of two.
-        pinned = sum(2 ** math.ceil(math.log2(size)) for size in sizes)
+        pinned: int = sum(2 ** math.ceil(math.log2(size)) for size in sizes)
         return num_workers * WORKER_GIGABYTES + (num_prefetched * sum(sizes) + (num_prefetched + 2) * pinned) / 1e9
 
     training = loader_gigabytes(tensor_bytes, prefetch_factor(num_workers, sum(tensor_bytes)))
