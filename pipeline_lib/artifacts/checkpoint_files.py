@@ -2,7 +2,8 @@
 
 A checkpoint is one line of JSON followed by the output of ``torch.save``. The header has the ``step``, the training's
 provenance ``digest``, the ``size`` of the rest, the training time in ``seconds``, and a ``sha256`` of these and the
-rest. It also names the ``run``, as ``{experiment}/{split}-{seed}``, and the ``structure`` of its state.
+rest. It also names the ``run``, as ``{experiment}/{split}-{seed}``, and has the ``structure`` of its state and the
+model's inference ``config``.
 
 A training deletes its older checkpoints, replaces ``best.pt``, and removes the whole folder when it ends. The workflow
 therefore links each checkpoint that it is given into the output folder, and reads only that link.

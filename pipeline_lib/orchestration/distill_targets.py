@@ -11,6 +11,7 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any
 
+from pipeline_lib.artifacts.checkpoint_files import locate_checkpoint
 from pipeline_lib.artifacts.checksums import read_checked_json, write_checked_json
 from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.config.base import Section, flatten
@@ -231,9 +232,12 @@ class _Template:
         name = init_from.removeprefix(IMPORTED)
         if name in SOURCES:
             return SOURCES[name].config()
+        layout = _layout(self.sources.values)
         if init_from.startswith(IMPORTED):
-            return read_weights_config(_layout(self.sources.values).imported(name))
-        return read_weights_config(Path(init_from).expanduser())
+            return read_weights_config(layout.imported(name))
+        if is_checkpoint_file(init_from):
+            return read_weights_config(locate_checkpoint(layout, Path(init_from).expanduser()))
+        return None
 
     @cached_property
     def settings(self) -> DistillConfig:

@@ -75,6 +75,8 @@ class Checkpoints:
         header: dict[str, Any] = {"step": step, "digest": self.digest, "size": len(content), **self.origin}
         # The workflow reads this without torch, to tell the user how much work a code edit would discard.
         header["seconds"] = round(state.get("elapsed", 0.0))
+        # It also plans a fine-tuning from the model's inference config.
+        header["config"] = self.metadata.get("config")
         header["sha256"] = checksum(header, content)
 
         with atomic_path(self.path(step)) as temporary, open(temporary, "wb") as file:

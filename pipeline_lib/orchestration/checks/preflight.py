@@ -504,9 +504,9 @@ class Preflight:
                     model = replicate.named_model.model_dump_json()
                     request: dict[str, Any] = {"key": start.key, "file": str(start.file), "spec": model, "motions": {}}
                     motions = checkpoints.setdefault(start.name, request)["motions"]
-                    motion = replicate.training.motion_kind
-                    if start.modality == "flow" and motion is not None:
-                        motions[replicate.experiment] = motion.model_dump_json()
+                    motion_kind = replicate.training.motion_kind
+                    if start.modality == "flow" and motion_kind is not None:
+                        motions[replicate.experiment] = motion_kind.model_dump_json()
         yield from checkpoints.values()
 
         for folder in dict.fromkeys(name.rpartition("/")[0] for name in names):

@@ -8,6 +8,7 @@ import json
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 
+from pipeline_lib.artifacts.checkpoint_files import read_header
 from pipeline_lib.artifacts.provenance import read_metadata
 from pipeline_lib.config.data import Motion
 from pipeline_lib.config.errors import combine_errors
@@ -42,11 +43,13 @@ def check_starts(replicates: Iterable[Replicate]) -> None:
 
 
 def read_weights_config(path: Path) -> InferenceConfig | None:
-    """Return the inference config in a weights file of this library, or None for any other path."""
-    metadata = read_metadata(path) if path.suffix == ".safetensors" and path.is_file() else {}
-    return (
-        InferenceConfig.from_metadata(metadata, path) if "format_version" in metadata and "config" in metadata else None
-    )
+    """Return the inference config in our own weights or in a training's checkpoint, or None for any other path."""
+    metadata = read_header(path)
+    if path.suffix == ".safetensors" and path.is_file():
+        metadata = read_metadata(path)
+        if "format_version" not in metadata:
+            return None
+    return InferenceConfig.from_metadata(metadata, path) if metadata.get("config") else None
 
 
 def flow_warnings(replicates: Iterable[Replicate]) -> Iterator[str]:

@@ -15,6 +15,7 @@ from pipeline_lib.orchestration.checks.pretrained import flow_warnings, unfetcha
 from pipeline_lib.orchestration.distill_targets import remember_presets
 from pipeline_lib.orchestration.plan import Plan, load_plan
 from pipeline_lib.planning.replicate import with_sources
+from pipeline_lib.training.checkpoints import Checkpoints
 from pipeline_lib.utils.errors import UserError
 
 TARGET = "distill_mine"
@@ -228,8 +229,8 @@ def test_the_remedy_for_missing_flow_weights_starts_the_teacher_from_the_rgb_wei
     assert plan.replicate(f"{TARGET}_teacher").first_weights == "imported/d3d/d3d_kinetics_400"
 
 
-@pytest.mark.parametrize("is_imported", [False, True])
-def test_fine_tuning_follows_the_record_in_a_weights_file(plan_with, tmp_path, is_imported):
+@pytest.mark.parametrize("kind", ["file", "imported", "checkpoint"])
+def test_fine_tuning_follows_the_record_in_a_weights_file(plan_with, tmp_path, kind):
     config = InferenceConfig(
         model={"name": "r3d_18", "options": {"width": 4}},
         modality="flow",
@@ -239,8 +240,11 @@ def test_fine_tuning_follows_the_record_in_a_weights_file(plan_with, tmp_path, i
         motion={"method": "farneback", "bound": 5.0},
     )
     path = tmp_path / "imported/mine.safetensors"
-    save_weights(path, {}, {"config": config.model_dump(mode="json")})
-    plan = plan_with({"preset": "gpu", "init_from": "imported/mine" if is_imported else str(path)})
+    metadata = {"config": config.model_dump(mode="json")}
+    save_weights(path, {}, metadata)
+    checkpoint = Checkpoints(tmp_path / "checkpoints", "digest", 1, metadata=metadata).save(5, {})
+    init_from = {"file": str(path), "imported": "imported/mine", "checkpoint": str(checkpoint)}[kind]
+    plan = plan_with({"preset": "gpu", "init_from": init_from})
 
     teacher = plan.replicate(f"{TARGET}_teacher")
     assert input_of(plan, "teacher") == (6, 6, 64, 72)
