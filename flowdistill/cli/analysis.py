@@ -314,8 +314,9 @@ def weights(
     options: common.WeightsOptions,
 ) -> None:
     """Plot the distribution of a model's convolution weights per temporal offset."""
-    from flowdistill.inference.load import find_imported, find_weights, locate_run
+    from flowdistill.inference.load import find_weights, locate_run
     from flowdistill.runs.distill_folder import DistillFolder
+    from pipeline_lib.models.pretrained.importer import find_imported
     from pipeline_lib.report.plots.representations import QUANTILES, read_layers, select_layers, weights_figure
     from pipeline_lib.report.plotting import save_figure
     from pipeline_lib.utils.text import text_table

@@ -45,7 +45,7 @@ def distill(
     ] = None,
     init_from: Annotated[
         str | None,
-        Option(help="A checkpoint file, a name from `weights list`, or `random`.", show_default="the preset's"),
+        Option(help="A name from `weights list`, a checkpoint's path, or `random`.", show_default="the preset's"),
     ] = None,
     epochs: Annotated[
         int | None, Option(min=1, help="The number of epochs of the baseline.", show_default="the preset's")
@@ -239,18 +239,24 @@ def _check_checkpoint(plan: "Plan") -> None:
     for start in baseline.imported_starts:
         if start.file is None or settings.model is not None or plan.layout.start(start.name).is_file():
             continue
-        from pipeline_lib.models.pretrained.importer import convert_file, read_checkpoint
+        from pipeline_lib.models.pretrained.importer import convert_file, find_published_model, read_checkpoint
 
         # An unreadable file has an error of its own.
-        read_checkpoint(start.file)
+        tensors = read_checkpoint(start.file)
         try:
             convert_file(start.file, baseline.named_model)
         except UserError:
             presets = plan.configuration.distill_presets
-            others = [f"--preset {name} for {presets[name].model.name}" for name in presets if name != settings.preset]
+            options = {preset.model.name: f"--preset {name}" for name, preset in presets.items()}
+            model = find_published_model(tensors)
+            if model is not None and model != baseline.named_model.name:
+                remedy = f"It fits {model}, so use {options.get(model, f'--model {model}')}."
+            else:
+                others = [f"{option} for {name}" for name, option in options.items() if name != baseline.model.name]
+                remedy = f"Add {', '.join(others)}, or name the checkpoint's network with --model."
             raise UserError(
                 f"--init-from {start.file} does not fit {baseline.named_model.name}, which is the network of the "
-                f"preset `{settings.preset}`. Add {', '.join(others)}, or name the checkpoint's network with --model."
+                f"preset `{settings.preset}`. {remedy}"
             ) from None
 
 

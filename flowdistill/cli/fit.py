@@ -21,8 +21,8 @@ def fit(
     backbone: Annotated[
         str | None,
         Option(
-            help="`xclip`, `vjepa2`, `none`, a timm or transformers model (its Hub name or folder), or a trained "
-            "experiment (its name or weights file).",
+            help="`xclip`, `vjepa2`, `none`, a timm or transformers model (its Hub name or folder), a name from "
+            "`weights list`, or a trained experiment (its name or weights file).",
             show_default="xclip for clips, none for recordings",
         ),
     ] = None,

@@ -1,4 +1,4 @@
-"""Find and identify the backbone of ``flowdistill fit``: a Hugging Face Hub model, or a trained experiment."""
+"""Find and identify the backbone of ``flowdistill fit``: a Hub model, published weights or a trained experiment."""
 
 from pathlib import Path
 
@@ -9,22 +9,41 @@ from pipeline_lib.artifacts.fingerprint import PLUGIN_PREFIX, plugin_hashes
 from pipeline_lib.artifacts.layout import WEIGHTS, Layout
 from pipeline_lib.artifacts.plugin_edits import check_unedited
 from pipeline_lib.artifacts.provenance import read_metadata
+from pipeline_lib.config.experiments import IMPORTED
 from pipeline_lib.config.inference import InferenceConfig
 from pipeline_lib.config.model_registry import resolve
 from pipeline_lib.config.registry import plugin_modules
 from pipeline_lib.models.pretrained import hub
+from pipeline_lib.models.pretrained.sources import SOURCES
 from pipeline_lib.utils.errors import UserError
 
 EXCLUDE_FROM_FINGERPRINT = True
 
 
 def is_experiment(backbone: str | Path | None) -> bool:
-    """Return whether a result of ``pin_backbone`` is the weights file of an experiment."""
+    """Return whether a result of ``pin_backbone`` is a weights file, of an experiment or of published weights."""
     return str(backbone).endswith(".safetensors")
 
 
+def is_published(name: str) -> bool:
+    """Return whether a backbone is a name from ``weights list``, rather than a folder or a model on the Hub."""
+    return name.removeprefix(IMPORTED) in SOURCES and not Path(name, "config.json").is_file()
+
+
+def _import_published(name: str) -> Path:
+    """Return the weights file of a name from ``weights list`` in ``./output``, and download it if it is missing."""
+    if SOURCES[name.removeprefix(IMPORTED)].modality == "flow":
+        raise UserError(f"{name} needs optical flow, which `fit` does not compute. Use its publisher's RGB weights.")
+    # The importer loads torch, which is slow.
+    from pipeline_lib.models.pretrained.importer import find_imported
+
+    return find_imported(Layout(Path("output")), name)
+
+
 def _find_weights(name: str) -> Path | None:
-    """Return the weights file that ``name`` refers to, or None if it does not refer to an experiment."""
+    """Return the weights file that ``name`` refers to, or None if it refers to a Hub model or its folder."""
+    if is_published(name):
+        return _import_published(name)
     path = Path(name).expanduser()
     if is_experiment(name):
         if not path.is_file():
@@ -52,21 +71,23 @@ def _find_weights(name: str) -> Path | None:
 
 
 def pin_backbone(name: str) -> str:
-    """Resolve a backbone to an absolute path or to a fixed revision on the Hub, without downloading any weights.
+    """Resolve a backbone to an absolute path or to a fixed revision on the Hub.
 
     Args:
-        name: A Hub model or its folder; an experiment's weights file, run folder or export; or the name of an
-            experiment in ``./output``, which selects split 1 and seed 0.
+        name: A Hub model or its folder; an experiment's weights file, run folder or export; the name of an experiment
+            in ``./output``, which selects split 1 and seed 0; or a name from ``weights list``. Only in the last case
+            are weights downloaded.
 
     Raises:
-        UserError: If the backbone does not exist, or if it is not a video network for RGB input.
+        UserError: If the backbone does not exist, or if it is not a network for RGB input.
     """
     weights = _find_weights(name)
     if weights is None:
         return hub.pin(name)
 
     config = read_metadata(weights).get("config")
-    if find_model(weights) or not isinstance(config, dict) or not config.get("sampling"):
+    config = config if isinstance(config, dict) else {}
+    if find_model(weights) or not (config.get("sampling") or config.get("two_dimensional")):
         raise UserError(f"{weights} is not a trained experiment. For a timm or transformers model, pass its folder.")
     if config.get("modality") != "rgb":
         raise UserError(f"{name} needs optical flow, which `fit` does not compute. Use its RGB student instead.")

@@ -1,4 +1,4 @@
-"""Use the network of a trained experiment, such as a distilled student, as the backbone of ``flowdistill fit``."""
+"""Use published weights or a trained experiment, such as a distilled student, as the backbone of ``fit``."""
 
 from pathlib import Path
 
@@ -7,8 +7,26 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 
 from flowdistill.frames.views import NUM_PAIRS, View
-from pipeline_lib.models.base import LOGITS
-from pipeline_lib.models.build import load_network
+from pipeline_lib.artifacts.provenance import read_metadata
+from pipeline_lib.config.inference import InferenceConfig
+from pipeline_lib.config.training import SamplingConfig
+from pipeline_lib.models.base import LOGITS, VideoNetwork
+from pipeline_lib.models.build import build_network, load_network
+from pipeline_lib.models.initialize import initialize
+
+# Image weights record no clips. All of them were trained on ImageNet at this size.
+_IMAGE_SAMPLING = SamplingConfig(num_frames=8, crop=224)
+
+
+def load_backbone(weights: Path) -> tuple[VideoNetwork, InferenceConfig]:
+    """Load a frozen network and its config, whether or not its weights include a classifier."""
+    config = InferenceConfig.from_metadata(read_metadata(weights), weights)
+    if config.num_classes:
+        return load_network(weights)
+
+    network = build_network(config.model, 1, config.modality)
+    initialize(network, weights)
+    return network.eval().requires_grad_(False), config
 
 
 class FrozenExperiment(nn.Module):
@@ -26,11 +44,11 @@ class FrozenExperiment(nn.Module):
 
     def __init__(self, weights: Path, is_recording: bool) -> None:
         super().__init__()
-        self.network, config = load_network(weights)
+        self.network, config = load_backbone(weights)
         self.network.remove_classifier()
-        assert config.sampling is not None
-        self._side = config.sampling.crop
-        self._num_frames = config.sampling.num_frames
+        sampling = config.sampling or _IMAGE_SAMPLING
+        self._side = sampling.crop
+        self._num_frames = sampling.num_frames
         if is_recording and self.network.input.num_frames is None:
             # A window contains only NUM_PAIRS distinct time points, and repeating frames would hide the motion.
             self._num_frames = min(self._num_frames, NUM_PAIRS)

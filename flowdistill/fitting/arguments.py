@@ -10,7 +10,7 @@ from typing import Any
 
 import pandas as pd
 
-from flowdistill.encoders.backbones import pin_backbone
+from flowdistill.encoders.backbones import is_published, pin_backbone
 from flowdistill.runs import trust
 from flowdistill.runs.layout import DATAFRAME_PREFIX, FUSION
 from flowdistill.runs.options import FitOptions, read_options
@@ -59,6 +59,8 @@ def _dataframe_csv(labels: pd.DataFrame, path_column: str, start: Path) -> tuple
 def _pin(backbone: str) -> str:
     """Resolve a backbone to a fixed revision on the Hub, or to an absolute path. No weights are downloaded."""
     if backbone in BACKBONE_ALIASES and not Path(backbone, "config.json").is_file():
+        return backbone
+    if is_published(backbone):
         return backbone
     try:
         return pin_backbone(backbone)

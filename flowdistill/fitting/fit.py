@@ -69,9 +69,9 @@ def fit(
         output: The folder of the run, which receives the model and the report. Omit it to refit a run.
         videos: The folder at which the paths in a table start. The default is the folder of the CSV file, or the
             working directory for a DataFrame.
-        backbone: The name or the weights file of a trained experiment, a timm or transformers model on the Hub or in a
-            local folder, ``"xclip"``, ``"vjepa2"`` or ``"none"``. The default is X-CLIP B/32 for clips, and no backbone
-            for recordings.
+        backbone: The name or the weights file of a trained experiment, the name of published weights, a timm or
+            transformers model on the Hub or in a local folder, ``"xclip"``, ``"vjepa2"`` or ``"none"``. The default is
+            X-CLIP B/32 for clips, and no backbone for recordings.
         plugins: Python files or modules that register encoders (docs/plugins.md). Edited files are imported again.
         encoders: The registered encoders to use in addition to the built-in ones. The default is all of ``plugins``.
         folds: The number of cross-validation folds. The default is 3, or 2 if there is a validation or test set.

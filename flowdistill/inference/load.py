@@ -35,9 +35,7 @@ from pipeline_lib.models.base import VideoNetwork
 from pipeline_lib.models.build import build_model
 from pipeline_lib.models.initialize import initialize
 from pipeline_lib.models.io import as_weights_file, serialize_weights
-from pipeline_lib.models.pretrained.hub import fetched, unfetchable
-from pipeline_lib.models.pretrained.importer import import_checkpoint
-from pipeline_lib.models.pretrained.sources import find_source
+from pipeline_lib.models.pretrained.importer import find_imported
 from pipeline_lib.plugins import list_models, load_plugins
 from pipeline_lib.tasks.files import read_metrics
 from pipeline_lib.utils.device import choose_device
@@ -370,23 +368,3 @@ def find_weights(layout: Layout, experiment: str, split: int, seed: int) -> Path
         f"{path} is missing: {experiment} {split}-{seed} has not been trained in {layout.root}. If the workflow has "
         f"another output folder, pass it as --root (root= in Python). Trained experiments in {layout.root}: {trained}."
     )
-
-
-def find_imported(layout: Layout, name: str) -> Path:
-    """Return the weights file of ``imported/NAME`` or of a pretrained source, which is imported if necessary."""
-    name = name.removeprefix(IMPORTED)
-    path = layout.imported(name)
-    if path.is_file():
-        return path
-    if not name.startswith(PUBLISHERS):
-        raise UserError(f"{path} is missing. Create it with `flowdistill weights import SOURCE FILE --output {path}`.")
-
-    source = find_source(name)
-    problem = unfetchable(name, source, layout)
-    if problem is not None:
-        raise UserError(
-            f"The weights `{name}` are missing, and {problem}; pass a file of your own (a .safetensors path or "
-            "imported/NAME); or load a trained experiment by its name."
-        )
-    import_checkpoint(name, fetched(name, source, layout), path)
-    return path

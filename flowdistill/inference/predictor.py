@@ -151,7 +151,7 @@ class Predictor:
             video: The video.
             fps: Frame rate of an array or tensor.
             num_clips: Number of uniformly spaced clips, or ``all_frames`` for one clip of the whole video. Defaults to
-                that of the evaluation, or 10 for a pretrained model. A model from ``fit`` takes no clips or crops.
+                that of the evaluation, or of the weights' publisher. A model from ``fit`` takes no clips or crops.
             num_crops: 1 for the center crop, or 3 crops along the longer side. Defaults to that of the evaluation.
             segment: The start and end in seconds, to classify only that part of a file.
             warn: Whether to log a message if the result has a ``warning`` or is ``unfamiliar``.

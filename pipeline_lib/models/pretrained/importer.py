@@ -10,6 +10,7 @@ import pickle
 import re
 import zipfile
 from collections.abc import Iterable, Mapping
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -20,8 +21,9 @@ import torch
 from torch import Tensor
 
 from pipeline_lib.artifacts.checksums import file_digest
+from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.artifacts.provenance import read_metadata
-from pipeline_lib.config.experiments import checkpoint_file
+from pipeline_lib.config.experiments import IMPORTED, PUBLISHERS, checkpoint_file
 from pipeline_lib.config.inference import InferenceConfig
 from pipeline_lib.config.model_registry import INCEPTION, resolve
 from pipeline_lib.config.models import ModelConfig, inflation_incompatibilities
@@ -29,6 +31,7 @@ from pipeline_lib.models.base import VideoNetwork
 from pipeline_lib.models.build import build_model
 from pipeline_lib.models.initialize import describe_mismatch, transferable_tensors
 from pipeline_lib.models.io import as_weights_file, load_weights, save_weights
+from pipeline_lib.models.pretrained.hub import fetched, unfetchable
 from pipeline_lib.models.pretrained.key_maps import NameMap
 from pipeline_lib.models.pretrained.sources import SOURCES, Source, find_source
 from pipeline_lib.models.pretrained.tensorflow_checkpoint import read_variables
@@ -347,6 +350,26 @@ def import_checkpoint(
     return config
 
 
+def find_imported(layout: Layout, name: str) -> Path:
+    """Return the weights file of ``imported/NAME`` or of a pretrained source, which is imported if necessary."""
+    name = name.removeprefix(IMPORTED)
+    path = layout.imported(name)
+    if path.is_file():
+        return path
+    if not name.startswith(PUBLISHERS):
+        raise UserError(f"{path} is missing. Create it with `flowdistill weights import SOURCE FILE --output {path}`.")
+
+    source = find_source(name)
+    problem = unfetchable(name, source, layout)
+    if problem is not None:
+        raise UserError(
+            f"The weights `{name}` are missing, and {problem}; pass a file of your own (a .safetensors path or "
+            "imported/NAME); or load a trained experiment by its name."
+        )
+    import_checkpoint(name, fetched(name, source, layout), path)
+    return path
+
+
 def import_file(file: Path, out: Path, model: ModelConfig) -> InferenceConfig:
     """Convert a user's checkpoint with ``convert_file``, save it, and return its inference config."""
     file = checkpoint_file(file)
@@ -400,6 +423,17 @@ def convert_file(file: Path, model: ModelConfig) -> tuple[dict[str, Tensor], Inf
     except UserError as error:
         raise UserError(f"{file} cannot initialize {model.name}: {error}") from None
     return state, config
+
+
+def find_published_model(tensors: Mapping[str, Tensor]) -> str | None:
+    """Return the video model whose published weights have the keys and shapes of a checkpoint, if there is one."""
+    for source in SOURCES.values():
+        _, unknown = rename(tensors, source.name_map)
+        if source.two_dimensional or unknown:
+            continue
+        with suppress(UserError):
+            return convert(source, tensors)[1].model.name
+    return None
 
 
 def _convert_state_dict(tensors: Mapping[str, Tensor], model: ModelConfig) -> tuple[dict[str, Tensor], InferenceConfig]:

@@ -5,6 +5,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 import torch
+import torchvision
 from known_models import color_meter
 from model_card import script_probabilities
 from small_fit import square_frames, write_video
@@ -25,6 +26,8 @@ from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.config.models import ModelConfig
 from pipeline_lib.models.base import ClipInput
 from pipeline_lib.models.io import load_weights, save_weights
+from pipeline_lib.models.pretrained.importer import import_checkpoint
+from pipeline_lib.models.pretrained.sources import IMAGENET
 
 
 def write_clips(folder: Path, seeds: range) -> None:
@@ -88,6 +91,45 @@ def test_a_moved_project_still_works_and_a_refit_with_new_weights_equals_a_fresh
     assert not load_model("fresh").features(video).equal(before)
 
 
+@pytest.mark.slow
+def test_fit_takes_the_name_of_published_weights(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    write_clips(Path("clips"), range(6))
+    name = "d3d/d3d_kinetics_400"
+    with pytest.raises(UserError, match=f"weights import {name}"):
+        fit("clips", "run", backbone=name, cores=1)
+
+    # A small network stands in for the imported file, because the published one is too slow.
+    weights = Layout(Path("output")).imported(name)
+    weights.parent.mkdir(parents=True)
+    save_student(tmp_path / "lab").rename(weights)
+    fit("clips", "run", backbone=name, cores=1)
+
+    monkeypatch.chdir("clips")
+    model = load_model("../run")
+    assert "appearance" in model.config.encoders and model.config.backbone == str(tmp_path / weights)
+
+
+@pytest.mark.slow
+def test_published_weights_without_a_classifier_give_their_publishers_features(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    theirs = torchvision.models.resnet18().eval()
+    torch.save(theirs.state_dict(), "resnet.pth")
+    import_checkpoint("timm/resnet18", Path("resnet.pth"), Layout(Path("output")).imported("timm/resnet18"))
+    backbone = FrozenExperiment(Path(pin_backbone("timm/resnet18")), is_recording=False)
+    frames = torch.randint(0, 256, (backbone.view.num_frames, 64, 64, 3), dtype=torch.uint8)
+
+    theirs.fc = torch.nn.Identity()
+    mean, std = torch.tensor(IMAGENET)
+    expected = theirs(((frames / 255 - mean) / std).permute(0, 3, 1, 2)).mean(dim=0)
+    torch.testing.assert_close(backbone.embed(frames[None])["global"][0], expected, rtol=1e-3, atol=1e-3)
+
+
+def test_published_flow_weights_are_refused_before_they_are_downloaded():
+    with pytest.raises(UserError, match="optical flow"):
+        pin_backbone("deepmind/i3d_flow_imagenet")
+
+
 def test_a_flow_teacher_is_refused(tmp_path):
     write_clips(tmp_path / "clips", range(1))
     with pytest.raises(UserError, match="optical flow"):
@@ -145,7 +187,7 @@ def test_a_frame_network_returns_its_pooled_last_and_middle_layers(window, fixed
     meter.model.input = ClipInput(3, fixed_length)
     for stage in meter.model.stages.values():
         stage.register_forward_hook(lambda _, __, colors: colors + 1)
-    monkeypatch.setattr("flowdistill.encoders.experiment.load_network", lambda _: (meter.model, meter.config))
+    monkeypatch.setattr("flowdistill.encoders.experiment.load_backbone", lambda _: (meter.model, meter.config))
     encoder = AppearanceEncoder(EncoderOptions(backbone="meter.safetensors", window=window))
     assert [view.zoom for view in encoder.views] == ([False] if window else [False, True])
     assert {(view.kind, view.num_frames, view.side) for view in encoder.views} == {("frames", num_frames, 32)}
@@ -163,7 +205,7 @@ def test_pairs_are_distributed_round_robin_over_clips_of_equal_length(num_pairs,
     meter.model.input = ClipInput(3, takes_pairs=True)
     inputs = []
     meter.model.stages["grid8"].register_forward_pre_hook(lambda _, arguments: inputs.extend(arguments))
-    monkeypatch.setattr("flowdistill.encoders.experiment.load_network", lambda _: (meter.model, meter.config))
+    monkeypatch.setattr("flowdistill.encoders.experiment.load_backbone", lambda _: (meter.model, meter.config))
     FrozenExperiment(meter.path, is_recording=False).embed(
         torch.arange(32).view(1, 16, 2, 1, 1).expand(-1, -1, -1, 6, 8)
     )

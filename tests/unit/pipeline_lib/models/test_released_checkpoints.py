@@ -21,7 +21,13 @@ from pipeline_lib.artifacts.manifest_summary import read_summary
 from pipeline_lib.config.experiments import checkpoint_file
 from pipeline_lib.config.models import ModelConfig
 from pipeline_lib.models.io import load_weights
-from pipeline_lib.models.pretrained.importer import convert, convert_file, import_checkpoint, read_checkpoint
+from pipeline_lib.models.pretrained.importer import (
+    convert,
+    convert_file,
+    find_published_model,
+    import_checkpoint,
+    read_checkpoint,
+)
 from pipeline_lib.models.pretrained.sources import SOURCES
 from pipeline_lib.training.train import train
 from pipeline_lib.utils.errors import UserError
@@ -220,6 +226,7 @@ def test_the_pytorch_port_of_i3d_is_imported() -> None:
     state, config = convert(SOURCES["piergiaj/i3d"], theirs)
     assert_imported(state, expected)
     assert config.modality == "flow"
+    assert find_published_model(theirs) == "i3d"
 
 
 def to_vmz(name: str) -> str:
