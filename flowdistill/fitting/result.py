@@ -10,7 +10,7 @@ import pandas as pd
 from flowdistill.fitting.evaluation import read_results
 from flowdistill.runs.held_out import HELD_OUT
 from flowdistill.runs.layout import FUSION
-from flowdistill.runs.options import run_path_resolver, run_plugins
+from flowdistill.runs.options import run_path_resolver
 from flowdistill.runs.spec import run_layout
 from pipeline_lib.artifacts.checksums import CorruptFileError, file_digest
 from pipeline_lib.utils.errors import UserError
@@ -77,4 +77,4 @@ class FitResult:
             raise UserError("No model was fitted, because this was a dry run.")
         if file_digest(self.weights) != self._digest:
             raise UserError(f"A later fit has replaced the model in {self.run}. To keep both, use two outputs.")
-        return load_model(self.weights, plugins=run_plugins(self.run))
+        return load_model(self.run)

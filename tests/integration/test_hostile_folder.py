@@ -175,7 +175,7 @@ def test_a_cluster_profile_ignores_the_working_folder(run: Path, tmp_path: Path)
     (run / "workflow").mkdir()
     (run / "workflow" / "targets.yaml").touch()
 
-    command = [sys.executable, "-m", "flowdistill", "predict", ".", VIDEO, "-o", "out.csv", "--profile", "default"]
+    command = [sys.executable, "-m", "flowdistill", "features", ".", VIDEO, "-o", "out", "--profile", "default"]
     subprocess.run(command, cwd=run, check=True)
 
 
