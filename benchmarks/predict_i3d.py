@@ -70,7 +70,7 @@ def main() -> None:
         log(f"{video.name}: {results[video.name]}")
 
     worst = max(results.values(), key=lambda result: result["multiple"])
-    reference = worst["decode_s"] + worst["forward_s"]
+    reference = round(worst["decode_s"] + worst["forward_s"], 2)
     conditions = {"rounds": options.rounds, "cases": results}
     emit("predict_i3d_seconds", worst["predict_s"], "s", reference, higher_is_better=False, conditions=conditions)
 
