@@ -126,7 +126,8 @@ class Experiment(Section):
 
     def protocol(self, name: str, protocols: "Mapping[str, EvalConfig]") -> "EvalConfig":
         """Look up a protocol in ``protocols``, and apply ``views`` to it."""
-        return protocols[name].model_copy(update=protocols[self.views or name].model_dump(include=VIEW_KEYS))
+        views = protocols[self.views or name]
+        return protocols[name].model_copy(update={key: getattr(views, key) for key in VIEW_KEYS})
 
     @property
     def networks(self) -> dict[str, ModelConfig]:

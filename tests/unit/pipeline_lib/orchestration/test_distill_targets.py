@@ -101,7 +101,7 @@ def test_the_settings_that_describe_the_data_reach_every_member_of_the_student(p
         assert member.objective.label_smoothing == 0.3
 
 
-@pytest.mark.parametrize("protocol", ["ten_clips", "thirty_views_128", "ten_clips_32f", "all_frames"])
+@pytest.mark.parametrize("protocol", ["ten_clips", "thirty_views_128", "ten_clips_32f", "all_frames", "whole_video"])
 def test_the_motion_models_keep_their_own_views_beside_any_baseline(plan_with, protocol):
     plan = plan_with({"preset": "gpu", "protocols": [protocol], "subset": "test"})
     members = plan.replicate(f"{TARGET}_student").members
@@ -191,7 +191,8 @@ def test_fine_tuning_follows_the_record_of_published_weights(plan_with, preset, 
 def test_every_published_video_model_can_be_fine_tuned_without_settings(plan_with):
     sources = {(source.model, source.modality): name for name, source in SOURCES.items() if not source.two_dimensional}
     for name in sources.values():
-        assert not flow_warnings_of(plan_with({"preset": "gpu", "init_from": name}))
+        plan = plan_with({"preset": "gpu", "init_from": name})
+        assert len(identities(plan)) == 5 and not flow_warnings_of(plan)
 
 
 def test_the_users_settings_take_precedence_over_the_record(plan_with):
