@@ -117,6 +117,7 @@ def test_nothing_is_submitted_with_fewer_cores_than_a_job_needs(repository, conf
 def test_run_adds_resources_on_the_command_line_to_those_of_the_profile(repository, config, monkeypatch, capfd):
     monkeypatch.chdir(repository)
     options = ["--default-resources", "slurm_partition=long", "--set-resources", "distill:runtime=7"]
+    options += ["--resources", "mem_mb=100000"]
     options += ["--set-threads", "manifest=3", "--profile", "slurm", "--configfile", str(config)]
     status = main(["run", "distill_k400", *options, "--dry-run", "-p"])
     jobs = {job["rule"]: job for job in listed_jobs(Outcome(status, "".join(capfd.readouterr())))}

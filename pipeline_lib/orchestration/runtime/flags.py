@@ -238,8 +238,7 @@ def _submission_options(words: Sequence[str]) -> tuple[dict[str, Any], dict[str,
     parser.add_argument("--retries", "--restart-times", "-T", type=int)
     for section in _SECTIONS:
         parser.add_argument(_option_name(section), nargs="*")
-    # This is an option of its own, and not an abbreviation of --restart-times.
-    parser.add_argument("--res", nargs="*")
+    parser.add_argument("--resources", "--res", nargs="*")
     given, _ = parser.parse_known_args(words)
 
     profiles = given.profile or [os.environ.get("SNAKEMAKE_PROFILE")]

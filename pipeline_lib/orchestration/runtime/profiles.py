@@ -61,14 +61,20 @@ class JobRequest(NamedTuple):
 
 @dataclass(frozen=True)
 class ClusterResources:
-    """The values of ``default-resources``, ``set-resources``, ``set-threads``, ``max-threads`` and ``retries``.
+    """The options that give jobs their resources, such as ``default-resources`` and ``set-resources``.
 
     A rule that can use GPUs has resources that Snakemake ignores. ``max_gres`` and ``max_nodes`` are upper limits
     for ``gres`` and ``nodes``, and ``threads_per_gpu`` determines the threads of a training.
+
+    Attributes:
+        defaults: The values of ``default-resources``.
+        rules: The values of ``set-resources``, by rule.
+        totals: The values of ``resources``, which also limit each single job.
     """
 
     defaults: Mapping[str, Any] = field(default_factory=dict)
     rules: Mapping[str, Mapping[str, Any]] = field(default_factory=dict)
+    totals: Mapping[str, Any] = field(default_factory=dict)
     set_threads: Mapping[str, Any] = field(default_factory=dict)
     max_threads: int | None = None
     retries: int = 0
@@ -83,6 +89,7 @@ class ClusterResources:
         resources = cls(
             defaults=_assignments(options.get("default_resources")),
             rules=rules,
+            totals=_assignments(options.get("resources")),
             set_threads=_assignments(options.get("set_threads")),
             max_threads=int(options.get("max_threads") or 0) or None,
             retries=int(options.get("retries") or 0),
@@ -160,6 +167,9 @@ class ClusterResources:
         """Return what the SLURM executor requests for a job with this placement, which is None on the CPU."""
         expressions = self.request(rule, placement)
         values = {name: _evaluate(value, threads=threads, attempt=attempt) for name, value in expressions.items()}
+        for name, total in self.totals.items():
+            if isinstance(values.get(name), int) and isinstance(total, int):
+                values[name] = min(values[name], total)
 
         nodes = values.get("nodes", 1)
         gpus = values.get("gpu", 1 if "gpu_model" in values else _count_gpus(values.get("gres")))
