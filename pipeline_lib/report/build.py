@@ -50,7 +50,7 @@ from pipeline_lib.utils.suggestions import suggest, without_program_path
 from pipeline_lib.utils.text import load_template
 
 DATA_FILES = ("page.html.j2", "base.html.j2", "page.css")
-"""The page template and style sheet next to this module, included in the code fingerprint."""
+"""The page template and the CSS next to this module, included in the code fingerprint."""
 
 
 PLOTS = {
