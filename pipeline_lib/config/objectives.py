@@ -71,8 +71,9 @@ class Classification(LabelLoss):
     freeze_backbone: bool = False
     """Linear probing: freeze the backbone in eval mode and train only the classifier."""
     normalize_features: bool = False
-    """With ``freeze_backbone``: normalize each feature by its batch mean and standard deviation before the classifier
-    (MAE's linear probe, He et al. 2022, appendix A.1). The normalization is folded into the final linear layer."""
+    """With ``freeze_backbone``: standardize each feature before the classifier, so that the learning rate does not
+    depend on the scale of the features (as in MAE's linear probe, He et al. 2022, appendix A.1). The mean and standard
+    deviation are measured on training clips before the first step, and are folded into the final linear layer."""
 
     @model_validator(mode="after")
     def _check_options(self) -> "Classification":
@@ -83,16 +84,6 @@ class Classification(LabelLoss):
     @property
     def is_frozen(self) -> bool:
         return self.freeze_backbone
-
-    def recipe_problems(self, recipe: Recipe) -> Iterator[tuple[str, str]]:
-        yield from super().recipe_problems(recipe)
-        micro_batch_size = recipe.micro_batch_size or recipe.global_batch_size
-        if self.normalize_features and 1 in (micro_batch_size, recipe.global_batch_size % micro_batch_size):
-            yield (
-                "global_batch_size",
-                f"{recipe.global_batch_size} in micro-batches of {micro_batch_size} leaves a single clip, whose "
-                "features cannot be normalized (`normalize_features`); use a multiple of a `micro_batch_size` above 1",
-            )
 
 
 class Distillation(LabelLoss):

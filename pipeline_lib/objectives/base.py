@@ -83,6 +83,15 @@ class TrainingObjective(ABC):
             batches: A few training clips, one per batch. They are the same on every rank and after resuming.
         """
 
+    def calibrate_model(self, module: TrainModule, batches: Iterable[Outputs]) -> None:  # noqa: B027
+        """Set the buffers of the model that depend on the data, before the first step.
+
+        Args:
+            module: The result of ``attach``, with its initial weights.
+            batches: A few hundred training clips, one per batch, which are loaded only if they are iterated. They are
+                the same on every rank and after resuming.
+        """
+
     def training_clips(self, reader: ClipReader, flip: bool, no_flip_labels: frozenset[int]) -> Dataset[Batch]:
         """Build the training dataset, which is indexed by global sample index.
 

@@ -1,11 +1,11 @@
 """Supervised classification with cross-entropy."""
 
 import copy
+from collections.abc import Iterable
 from typing import Self
 
 import torch
 from torch import nn
-from torch.nn.modules.batchnorm import _BatchNorm
 
 from pipeline_lib.config.objectives import Classification
 from pipeline_lib.loading.batches import input_clip
@@ -20,6 +20,37 @@ from pipeline_lib.objectives.base import (
     cross_entropy,
 )
 
+# Added to each feature's variance, as a fraction of the mean variance, so that a rarely active feature is not amplified
+# without limit. Unlike BatchNorm's epsilon, it does not depend on the scale of the features.
+_RELATIVE_EPS = 0.01
+
+
+class Standardize(nn.Module):
+    """Standardize features (B, C) with a fixed mean and standard deviation. It is the identity until ``fit``.
+
+    The batch statistics of MAE's linear probe would be too noisy in micro-batches of a few video clips.
+    """
+
+    mean: torch.Tensor
+    std: torch.Tensor
+
+    def __init__(self, num_features: int) -> None:
+        super().__init__()
+        self.register_buffer("mean", torch.zeros(num_features))
+        self.register_buffer("std", torch.ones(num_features))
+
+    def fit(self, features: torch.Tensor) -> None:
+        """Measure the statistics of float32 features (N, C)."""
+        variance, mean = torch.var_mean(features, dim=0, correction=0)
+        std = torch.sqrt(variance + _RELATIVE_EPS * variance.mean())
+        self.mean.copy_(mean)
+        # The deviation is 0 only if a collapsed backbone gives all clips the same features.
+        self.std.copy_(torch.where(std > 0, std, 1.0))
+
+    def forward(self, features: torch.Tensor) -> torch.Tensor:
+        """Return (features − mean) / std."""
+        return (features - self.mean) / self.std
+
 
 class LinearProbe(TrainModule):
     """Linear probe: a trainable classifier on a frozen backbone in eval mode."""
@@ -31,10 +62,21 @@ class LinearProbe(TrainModule):
         if normalize_features:
             head = network.head
             assert isinstance(head, PooledHead) and not head.hidden
-            width = head.fc.in_features
-            # Use BatchNorm3d on 1×1×1 maps because only that class is converted to SyncBatchNorm.
-            norm = nn.BatchNorm3d(width, affine=False)
-            head.fc = nn.Sequential(nn.Unflatten(1, (width, 1, 1, 1)), norm, nn.Flatten(), head.fc)  # type: ignore[assignment]
+            head.fc = nn.Sequential(Standardize(head.fc.in_features), head.fc)  # type: ignore[assignment]
+
+    @torch.no_grad()
+    def fit_normalization(self, clips: Iterable[torch.Tensor]) -> None:
+        """Measure the mean and standard deviation of the backbone's features on batches of clips (B, C, T, H, W)."""
+        standardize = self.network.get_submodule("head.fc.0")
+        assert isinstance(standardize, Standardize)
+        features = []
+        was_training = self.training
+        self.eval()
+        with standardize.register_forward_pre_hook(lambda _, inputs: features.append(inputs[0])):
+            for clip in clips:
+                self(clip, (LOGITS,))
+        self.train(was_training)
+        standardize.fit(torch.cat(features).float())
 
     def train(self, mode: bool = True) -> Self:
         """Set the mode, keeping the backbone in eval mode so that its BatchNorm statistics stay fixed."""
@@ -61,12 +103,11 @@ def _fold_normalization(head: nn.Module) -> None:
     fc = getattr(head, "fc", None)
     if not isinstance(fc, nn.Sequential):
         return
-    _, norm, _, linear = fc
-    assert isinstance(norm, _BatchNorm) and isinstance(linear, nn.Linear)
-    assert norm.running_mean is not None and norm.running_var is not None
+    standardize, linear = fc
+    assert isinstance(standardize, Standardize) and isinstance(linear, nn.Linear)
     with torch.no_grad():
-        linear.weight.mul_(torch.rsqrt(norm.running_var + norm.eps))
-        linear.bias.sub_(linear.weight @ norm.running_mean)
+        linear.weight.div_(standardize.std)
+        linear.bias.sub_(linear.weight @ standardize.mean)
     head.fc = linear
 
 
@@ -80,6 +121,12 @@ class ClassificationObjective(TrainingObjective):
         if not self.settings.freeze_backbone:
             return TrainModule(network)
         return LinearProbe(network, self.settings.normalize_features)
+
+    def calibrate_model(self, module: TrainModule, batches: Iterable[Outputs]) -> None:
+        """Measure the statistics of a linear probe's features, if it normalizes them."""
+        if self.settings.normalize_features:
+            assert isinstance(module, LinearProbe)
+            module.fit_normalization(input_clip(batch, self.modality) for batch in batches)
 
     def losses(self, student: Forward, batch: Outputs, teacher: Forward | None = None) -> Outputs:
         """Return the cross-entropy as ``total``, and the ``top1`` accuracy.

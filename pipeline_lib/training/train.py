@@ -39,6 +39,7 @@ from pipeline_lib.config.models import backbone_files
 from pipeline_lib.config.registry import streams
 from pipeline_lib.config.root import Hardware
 from pipeline_lib.config.stage_modules import TEACHER, training_modules
+from pipeline_lib.loading.batches import to_model_input
 from pipeline_lib.loading.index import ClipIndex
 from pipeline_lib.loading.samples import sample_bytes
 from pipeline_lib.loading.sampling import INITIALIZATION, generator
@@ -73,6 +74,8 @@ from pipeline_lib.utils.signals import catch_signals
 from pipeline_lib.utils.suggestions import suggest
 
 logger = logging.getLogger(__name__)
+
+_MODEL_CALIBRATION_CLIPS = 256
 
 
 def train(
@@ -131,6 +134,8 @@ def train(
         batches = _micro_batches(objective, index, runtime, num_workers)
         validation = _validation(spec, validation_index, batches, ranks)
         module = to_device(_build_module(objective, layout, index.classes, ranks), device)
+        first_clips = (to_model_input(batch, device) for batch in batches.first_clips(_MODEL_CALIBRATION_CLIPS))
+        objective.calibrate_model(module, first_clips)
         teacher = _prepare_teacher(objective, layout, index.classes, batches, device)
         trainer = _build_trainer(objective, module, teacher, batches, index, validation, runtime, stage, tracker)
         return _run_trainer(trainer, objective, stage, layout, checkpoint)

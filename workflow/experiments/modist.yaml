@@ -159,7 +159,7 @@ _linear_8: &linear_8
   model: {name: modist_r50}
   recipe: modist_linear
   overrides: {sampling: {num_frames: 8}}
-  objective: {name: classification, freeze_backbone: true}
+  objective: {name: classification, freeze_backbone: true, normalize_features: true}
   protocols: [thirty_views]
   retrieval: ten_clips
 _ucf101_8: &ucf101_8 {<<: *linear_8, dataset: ucf101}
@@ -216,7 +216,7 @@ _linear: &linear
   frame_format: short256_native
   model: {name: modist_r50}
   recipe: modist_linear
-  objective: {name: classification, freeze_backbone: true}
+  objective: {name: classification, freeze_backbone: true, normalize_features: true}
   protocols: [thirty_views]
   retrieval: ten_clips
 
@@ -327,7 +327,7 @@ modist_ssv2_linear:
   description: Linear classifier on Something-Something V2, from modist_k400
   overrides: {precise_bn_batches: 0}   # a frozen backbone keeps its statistics
   init_from: modist_k400
-  objective: {name: classification, freeze_backbone: true}
+  objective: {name: classification, freeze_backbone: true, normalize_features: true}
 
 rgb_only_ssv2_full:
   <<: *ssv2
@@ -339,7 +339,7 @@ rgb_only_ssv2_linear:
   description: Linear classifier on Something-Something V2, from rgb_only_k400
   overrides: {precise_bn_batches: 0}   # a frozen backbone keeps its statistics
   init_from: rgb_only_k400
-  objective: {name: classification, freeze_backbone: true}
+  objective: {name: classification, freeze_backbone: true, normalize_features: true}
 
 scratch_ssv2_full:
   <<: *ssv2
@@ -375,7 +375,7 @@ supervised_ssv2_linear:
   description: Linear classifier on Something-Something V2, from supervised_k400
   overrides: {precise_bn_batches: 0}   # a frozen backbone keeps its statistics
   init_from: supervised_k400
-  objective: {name: classification, freeze_backbone: true}
+  objective: {name: classification, freeze_backbone: true, normalize_features: true}
 
 # Table 6: full fine-tuning on a fraction of UCF101. The number of steps is scaled by that fraction, with a minimum of
 # 3,000.

@@ -132,6 +132,9 @@ modist_table2:
       release's fine-tuning and from CVRL.
     - &stem
       Table 1 gives the motion pathway a 1×7×7 stem, which would ignore every other frame. We use the release's 5×7×7.
+    - &probe
+      Our linear probes standardize the features and use a learning rate of 0.1, because the release's 32 suits only the
+      feature scale of its own checkpoint.
 
 modist_table3a:
   paper: MoDist
@@ -167,6 +170,7 @@ modist_table3a:
       paper does not list the 60,000 videos of K400-mini.
     - *crop
     - *stem
+    - *probe
 
 modist_table3b:
   paper: MoDist
@@ -201,6 +205,7 @@ modist_table3b:
     - The paper gives a motion threshold only for flow edges (0.02), and no value range for the other two inputs.
     - *crop
     - *stem
+    - *probe
 
 modist_table3c:
   paper: MoDist
@@ -238,6 +243,7 @@ modist_table3c:
       of γ.
     - *crop
     - *stem
+    - *probe
 
 modist_table3d:
   paper: MoDist
@@ -269,6 +275,7 @@ modist_table3d:
   notes:
     - *crop
     - *stem
+    - *probe
 
 modist_table4:
   paper: MoDist
@@ -300,6 +307,7 @@ modist_table4:
       4.3).
     - *crop
     - *stem
+    - Our linear probes standardize the features, so that they do not depend on their scale.
 
 modist_table5:
   paper: MoDist

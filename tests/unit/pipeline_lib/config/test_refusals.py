@@ -322,11 +322,6 @@ MISTAKES: list[tuple[dict[str, Any], str, tuple[str, ...]]] = [
         ("s3dg_slim",),
     ),
     (
-        one("modist_demo_linear", overrides={"global_batch_size": 5, "micro_batch_size": 2}),
-        "experiments.modist_demo_linear.overrides.global_batch_size",
-        ("5", "2", "`normalize_features`"),
-    ),
-    (
         one("d3d_demo", objective={"name": "distillation", "endpoint": "logits", "multi_label": True}),
         "experiments.d3d_demo.objective.multi_label",
         ("teacher_demo",),

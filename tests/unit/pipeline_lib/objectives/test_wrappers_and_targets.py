@@ -62,10 +62,15 @@ def test_a_step_changes_neither_weights_nor_statistics_of_frozen_layers(settings
 
 def test_a_probe_folds_its_feature_normalization_into_the_classifier(network):
     keys = set(network.state_dict())
-    module = objective_of(Classification(freeze_backbone=True, normalize_features=True)).attach(network).train()
+    objective = objective_of(Classification(freeze_backbone=True, normalize_features=True))
+    module = objective.attach(network).train()
     clips = 3 + 5 * torch.randn(8, 3, 1, 16, 16)
+    objective.calibrate_model(module, [{"rgb": clip} for clip in clips.split(1)])
     assert sum(parameter.requires_grad for parameter in module.parameters()) == 2
-    torch.testing.assert_close(network(clips), network(clips + 1), atol=1e-4, rtol=0)
+    # Standardized features have a mean of zero, which leaves the bias.
+    torch.testing.assert_close(network(clips).mean(dim=0), network.head.fc[-1].bias, atol=1e-4, rtol=0)
+    # A clip's logits do not depend on its micro-batch.
+    torch.testing.assert_close(network(clips[:1]), network(clips)[:1], atol=1e-4, rtol=0)
 
     expected = network.eval()(clips)
     torch.testing.assert_close(module.finished()(clips), expected)

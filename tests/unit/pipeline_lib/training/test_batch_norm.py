@@ -17,7 +17,6 @@ from pipeline_lib.models.batch_norm import (
 )
 from pipeline_lib.models.build import build_network
 from pipeline_lib.models.layers import batch_norm
-from pipeline_lib.objectives.classification import LinearProbe
 from pipeline_lib.utils.distributed import init_distributed
 from pipeline_lib.utils.errors import UserError
 
@@ -107,13 +106,6 @@ def test_a_norm_with_its_own_forward_is_not_replaced_silently():
 
     with pytest.raises(UserError, match="Doubled"):
         synchronize(nn.Sequential(Doubled(3)))
-
-
-def test_a_standardized_classifier_sees_the_clips_of_all_ranks():
-    network = build_network(ModelConfig(name="slow_r50", options={"depth": 18, "width": 8}), 3, "rgb", 0.0)
-    module = LinearProbe(network, normalize_features=True)
-    synchronize(module)
-    assert [type(norm) for norm in batch_norms(module.network.head)] == [nn.SyncBatchNorm]
 
 
 def test_frozen_norms_do_not_change_in_training():

@@ -252,6 +252,23 @@ def test_a_linear_probe_leaves_the_backbone_unchanged(packed, tmp_path, monkeypa
     assert torch.allclose(network(clip), trained_with["logits"], atol=1e-4)
 
 
+@pytest.mark.slow
+def test_a_linear_probe_does_not_depend_on_the_scale_of_the_features(packed, tmp_path, monkeypatch):
+    spec = tiny_training(
+        packed,
+        model={"name": "modist_r18", "options": {"width": 8, "zero_init_final_norm": False}},
+        objective={"name": "classification", "freeze_backbone": True, "normalize_features": True},
+        recipe={"steps": 8, "dropout": 0.0, "batch_norm_momentum": None},
+    )
+    clip = torch.rand(3, 3, 8, 32, 32)
+    logits = []
+    for scale in (1.0, 20.0, 0.001):
+        monkeypatch.setattr("pipeline_lib.models.base.pooled", lambda x, scale=scale: scale * x.mean(dim=(2, 3, 4)))
+        train(spec, packed.root, tmp_path / str(scale), 0)
+        logits.append(load_network(tmp_path / str(scale) / "weights.safetensors")[0](clip))
+    torch.testing.assert_close(logits[1:], [logits[0]] * 2, atol=1e-3, rtol=1e-3)
+
+
 CLIPS = {"num_frames": 4, "crop": 32, "short_side": [36, 40]}
 
 
