@@ -10,7 +10,7 @@ from pipeline_lib.config.data import DatasetConfig
 from pipeline_lib.datasets.annotation_files import annotation_paths, composed, raise_bad_rows
 from pipeline_lib.datasets.matching import FileIndex, class_spelling, video_stem
 from pipeline_lib.datasets.schema import ListedVideo
-from pipeline_lib.utils.platforms import normalize_path
+from pipeline_lib.utils.platforms import forward_slashes, normalize_path
 from pipeline_lib.utils.storage import as_path, is_remote
 
 
@@ -82,6 +82,26 @@ class TableIndex(FileIndex):
         if path is None or path.parent not in self._indexed_folders:
             return None
         return self._paths.get(f"{self._indexed_folders[path.parent]}/{path.name}")
+
+    def strays(self, names: Sequence[str]) -> list[str]:
+        """Return the relative paths that ``find`` would match in another folder, although others lead to their videos.
+
+        A table may omit the leading folders of all its paths. If only some paths need that search, their videos are
+        probably missing, and the files that it finds merely have the same names.
+        """
+        is_in_place = {}
+        for name in dict.fromkeys(names):
+            file = self.find(name)
+            if file is None or is_remote(name) or PureWindowsPath(name).anchor:
+                continue
+            paths = (as_path(root) / forward_slashes(name) for root in (*self.bases, *self.roots))
+            folders = {composed(os.path.normpath(path.parent)) for path in paths}
+            folder = composed(os.path.normpath(as_path(file).parent))
+            is_in_place[name] = folder in folders or self._on_disk(name) is not None
+
+        if not any(is_in_place.values()):
+            return []
+        return [name for name in is_in_place if not is_in_place[name]]
 
     def outside_roots(self, names: Sequence[str]) -> list[Path]:
         """Return the absolute paths of the videos that exist where their table says, but below none of the roots."""

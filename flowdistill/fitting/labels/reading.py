@@ -9,7 +9,7 @@ from typing import Any
 
 from flowdistill.fitting.labels.event_table import missing_video, read_recordings
 from flowdistill.fitting.labels.recording import Recording
-from flowdistill.runs.options import FitOptions
+from flowdistill.runs.options import FitOptions, read_options
 from pipeline_lib.config.data import DatasetConfig
 from pipeline_lib.config.errors import parsed
 from pipeline_lib.datasets.annotation_files import all_sources, raise_bad_rows, read_listing
@@ -21,7 +21,7 @@ from pipeline_lib.datasets.schema import TEST, LabelNotes, ListedVideo, Listing
 from pipeline_lib.datasets.table_paths import TableIndex, file_index, table_folders
 from pipeline_lib.manifest import steps
 from pipeline_lib.utils.errors import TooFewLabels, UserError, first_few
-from pipeline_lib.utils.storage import as_path
+from pipeline_lib.utils.storage import as_path, is_remote
 
 DATASET_NAME = "videos"
 """The name of a run's dataset in the manifest and in messages."""
@@ -96,10 +96,9 @@ def _matched_videos(listing: Listing, index: FileIndex, dataset: DatasetConfig) 
     return videos
 
 
-def _read_clips(dataset: DatasetConfig) -> Labels:
+def _read_clips(dataset: DatasetConfig, index: FileIndex) -> Labels:
     """Read clips with the importers of the workflow, so that they have the same labels as in ``distill``."""
     listing = read_listing(dataset)
-    index = file_index(dataset)
     return Labels(dataset, listing, index, _matched_videos(listing, index, dataset))
 
 
@@ -110,11 +109,12 @@ def _default_window(recordings: Sequence[Recording]) -> float:
     return next((seconds for seconds in (0.5, 1.0) if typical < 1.5 * seconds), 2.0)
 
 
-def _read_recordings(dataset: DatasetConfig, table: LabelTable, notes: LabelNotes, window: float | None) -> Labels:
+def _read_recordings(
+    dataset: DatasetConfig, index: TableIndex, table: LabelTable, notes: LabelNotes, window: float | None
+) -> Labels:
     """Read a table of events, and list each recording as one video with the classes of its events."""
     if dataset.max_seconds is not None:
         raise UserError("config.yaml: dataset.max_seconds could cut off the events of a recording. Remove the key.")
-    index = TableIndex(dataset.videos, bases=table_folders(dataset))
     recordings = read_recordings(table, ClassMap(dataset.classes), index, notes)
     if not any(recording.events for recording in recordings):
         raise TooFewLabels(f"{table.path} has no events in its annotated time. Label a few events of each class.")
@@ -140,16 +140,28 @@ def _read_table(path: Path, options: FitOptions) -> Labels:
     folders = [options.videos] if options.videos else _video_folders(path, table.paths())
     source = {"format": "table", "annotations": {"train": str(path)}, "videos": folders}
     source |= {"columns": options.columns, "classes": options.classes}
+    dataset = _dataset(options, **source)
+
+    index = TableIndex(dataset.videos, bases=table_folders(dataset))
+    raise_bad_rows([f"{path}: {missing_video(name, index)}" for name in index.strays(table.paths())])
 
     # A list of whole clips may have columns for times, and leave them empty.
     has_times = any(table.parse(lambda row: row.get("start") or row.get("end")))
     if options.kind == "clips" or (options.kind is None and not has_times):
-        return _read_clips(_dataset(options, **source))
+        return _read_clips(dataset, index)
     # Corrupt frames are found while the features are extracted, which saves decoding every recording twice.
-    return _read_recordings(_dataset(options, **source, probe="headers"), table, notes, options.window)
+    return _read_recordings(_dataset(options, **source, probe="headers"), index, table, notes, options.window)
 
 
 def _read_folder(folder: Path, options: FitOptions) -> Labels:
+    stored = None if is_remote(folder) else read_options(Path(folder))
+    # A run may have been written into its own folder of classes.
+    if stored and as_path(stored.labels).resolve() != folder.resolve():
+        raise UserError(
+            f"{folder} is a run, not a folder of classes. To keep its model and fit another one, copy the run and "
+            f"refit the copy, or pass its labels: {stored.labels}"
+        )
+
     table_options = {"videos": options.videos, "columns": options.columns, "classes": options.classes}
     table_options["kind"] = options.kind if options.kind == "recordings" else None
     for name, value in table_options.items():
@@ -166,7 +178,8 @@ def _read_folder(folder: Path, options: FitOptions) -> Labels:
     for file in files:
         refuse_project_file(file)
 
-    labels = _read_clips(_dataset(options, format="folder", videos=[str(folder)]))
+    dataset = _dataset(options, format="folder", videos=[str(folder)])
+    labels = _read_clips(dataset, file_index(dataset))
     for file in files:
         if split_suffix(file)[1] in (".csv", ".tsv", ".json"):
             message = "Only the names of the folders are labels. To use a table such as {}, pass it instead."

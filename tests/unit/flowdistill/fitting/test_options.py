@@ -128,6 +128,16 @@ def test_config_edits_are_kept_and_a_misspelled_key_is_reported() -> None:
         configure()
 
 
+def test_a_run_is_not_mistaken_for_the_labels_of_another_run() -> None:
+    configure("clips", backbone="none")
+    with pytest.raises(UserError, match="copy the run"):
+        fit("run", "other", dry_run=True)
+
+    # A run that was written into its own folder of classes is still a folder of classes.
+    fit("clips", "clips", backbone="none", dry_run=True, cores=1)
+    assert len(open_run(fit("clips", "other", backbone="none", dry_run=True, cores=1).run).footage) == 4
+
+
 @pytest.mark.parametrize("name", ["config.yaml", "report.html", "model.safetensors"])
 def test_force_does_not_overwrite_unrelated_files(name: str) -> None:
     Path(name).write_text("mine")

@@ -328,6 +328,22 @@ def test_events_are_never_assigned_to_the_wrong_video(originals: Path, tmp_path:
         read(events_csv(tmp_path, *rows, f"{name},fall,0,4"))
 
 
+@pytest.mark.parametrize("kind", ["clips", "recordings"])
+@pytest.mark.parametrize("prefix", ["", "videos/"])
+def test_a_missing_video_is_not_replaced_by_its_namesake(
+    originals: Path, tmp_path: Path, kind: str, prefix: str
+) -> None:
+    for name in ("cam.mp4", "door.mp4"):
+        shutil.copyfile(originals / "short.mp4", write(tmp_path / "day2" / prefix / name))
+    table = events_csv(tmp_path, f"{prefix}cam.mp4,walk,0,4", f"{prefix}door.mp4,fall,0,4")
+    # All paths lack the same leading folder, so none of them singles out a missing video.
+    assert len(read(table, kind).videos) == 2
+
+    shutil.copyfile(originals / "short.mp4", write(tmp_path / prefix / "door.mp4"))
+    with pytest.raises(UserError, match=f"no video {prefix}cam.mp4"):
+        read(table, kind)
+
+
 def test_the_classes_of_clips_are_renamed_merged_and_dropped(tmp_path: Path) -> None:
     table = clips_csv(tmp_path, "path,label", "a.mp4,0", "b.mp4,walk", "c.mp4,junk", "d.mp4,run")
     labels = read(table, classes=["0=walk", "junk=", "*"])
