@@ -164,8 +164,8 @@ class Steps:
         rows = np.flatnonzero(train)
         if len(rows) < NUM_INNER_FOLDS:
             raise TooFewLabels(
-                "There is not enough annotated time to both train and evaluate a model. "
-                f"Annotate at least {6 * GAP_STEPS / self.fps:.0f} s."
+                "There is not enough annotated time to both train and evaluate a model. Label events in more groups, "
+                f"or annotate at least {6 * GAP_STEPS / self.fps:.0f} s of a single recording."
             )
 
         label_sets = np.unique(self._event_classes(rows), axis=0, return_inverse=True)[1].ravel()
