@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 from typer import Argument, Option
 
 from flowdistill.cli import common
-from pipeline_lib.utils.errors import UserError, first_few
+from pipeline_lib.utils.errors import UserError, counted, first_few
 from pipeline_lib.utils.storage import as_path
 
 if TYPE_CHECKING:
@@ -144,6 +144,7 @@ def predict(
         run, *videos = videos
         _check_run(run, videos, options.root)
         models = [run]
+    _check_sources(videos)
     common.reject_options("a single model", average=len(models) == 1 and average)
     _check_positive(every=every, window=window)
     _protect_inputs(models, videos, [*outputs, probabilities])
@@ -211,6 +212,14 @@ def _check_positive(**options: float | None) -> None:
     for name, value in options.items():
         if value is not None and not value > 0:
             raise UserError(f"--{name} {value:g}: expected a positive number.")
+
+
+def _check_sources(videos: Iterable[str]) -> None:
+    """Raise ``UserError`` for a camera number, which would otherwise be reported as a missing file."""
+    from flowdistill.inference.video import check_source
+
+    for video in videos:
+        check_source(video)
 
 
 def _check_run(run: str, videos: list[str], root: Path) -> None:
@@ -403,7 +412,7 @@ def _write_timelines(
         for path, writer in writers:
             files.write(path, timelines, writer)
         num_events = sum(len(timeline.events) for timeline in timelines)
-        print(f"{', '.join(str(path) for path, _ in writers)}: {num_events} events")
+        print(f"{', '.join(str(path) for path, _ in writers)}: {counted(num_events, 'event')}")
 
     if has_failed:
         return 1

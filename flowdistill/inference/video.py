@@ -174,12 +174,19 @@ def video_name(video: object) -> str:
     return str(video) if isinstance(video, str | os.PathLike) else "The video"
 
 
+def _is_camera_number(video: object) -> bool:
+    """Return whether a video names a webcam as OpenCV does: by its number or, on Linux, by its device."""
+    if isinstance(video, str):
+        return re.fullmatch(r"/dev/video\d+", video) is not None or (video.isdigit() and not Path(video).exists())
+    return isinstance(video, int | np.integer)
+
+
 def check_source(video: object, fps: float | None = None) -> None:
     """Raise ``UserError`` for a camera in the style of OpenCV, or if ``fps`` is invalid or does not apply."""
-    if isinstance(video, int | cv2.VideoCapture):
+    if _is_camera_number(video) or isinstance(video, cv2.VideoCapture):
         raise UserError(
             'A camera number or a cv2.VideoCapture cannot be read. Pass "camera:0" for the first webcam, a URL or a '
-            "path to `stream`, or pass an iterable of RGB frames (OpenCV returns BGR) with their `fps`."
+            "path. In Python, `stream` also takes an iterable of RGB frames (OpenCV returns BGR) with their `fps`."
         )
     if fps is not None and is_file(video):
         raise UserError("fps applies only to arrays and tensors; a file or a camera has its own frame rate.")

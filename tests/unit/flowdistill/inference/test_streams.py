@@ -308,9 +308,21 @@ def test_unreadable_sources_are_refused_without_revealing_secrets() -> None:
 
 @pytest.mark.parametrize("method", ["stream", "predict", "timeline"])
 def test_a_camera_in_the_style_of_opencv_is_refused_with_the_right_spelling(method: str) -> None:
-    for source in (0, cv2.VideoCapture()):
+    for source in (0, np.int64(0), "0", "/dev/video0", cv2.VideoCapture()):
         with pytest.raises(UserError, match="camera:0"):
             getattr(color_meter(), method)(source)
+
+
+def test_the_command_tells_a_camera_number_from_a_folder(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    assert main(["predict", "run", "0"]) == 2
+    assert "camera:0" in capsys.readouterr().err
+
+    Path("0").mkdir()
+    main(["predict", "run", "0"])
+    assert "camera:0" not in capsys.readouterr().err
 
 
 def test_an_error_in_the_reading_thread_reaches_the_consumer() -> None:
