@@ -61,5 +61,5 @@ def warn_of_unreadable(classes: Iterable[str]) -> None:
         logger.warning(
             f"warning: The captions {first_few(unreadable, 3, ', ')} will be unreadable in the labeled video. Install "
             "a font for their script, such as Noto Sans (Arabic, Hebrew and Indic scripts also need the library "
-            "FriBiDi), or write a timeline as .vtt or .html, which shows all characters."
+            "FriBiDi), or write a timeline as .vtt or .html, which use the fonts of the viewer."
         )

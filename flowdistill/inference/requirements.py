@@ -31,9 +31,9 @@ def check_requirements() -> None:
         try:
             version = importlib.import_module(module).__version__
         except ImportError as error:
-            problems.append(f"{package} cannot be imported ({error})")
+            problems.append(str(error))
             continue
         if _numbers(version) < _numbers(minimum):
             problems.append(f"{package} {version} is older than {minimum}")
     if problems:
-        sys.exit(f"This model cannot run, because {', and '.join(problems)}. Run: {INSTALL_COMMAND}")
+        sys.exit(f"This model cannot run: {'; '.join(problems)}. Run: {INSTALL_COMMAND}")
