@@ -103,6 +103,22 @@ class TableIndex(FileIndex):
             return []
         return [name for name in is_in_place if not is_in_place[name]]
 
+    def refuse_strays(self, videos: Sequence[ListedVideo]) -> None:
+        """Raise ``UserError`` if videos have been matched with ``strays`` that are not in the folder of their class."""
+        files = {}
+        for video in videos:
+            is_in_class_folder = class_spelling(Path(video.path).parent.name) in map(class_spelling, video.labels)
+            if video.path and not is_in_class_folder:
+                files[video.names[0]] = video.path
+
+        problems = []
+        for name in self.strays(list(files)):
+            problems.append(
+                f"there is no video {name} where the other paths of its table lead. If it means {files[name]}, add "
+                "that folder to its path. Otherwise, restore the video or remove its rows."
+            )
+        raise_bad_rows(problems)
+
     def outside_roots(self, names: Sequence[str]) -> list[Path]:
         """Return the absolute paths of the videos that exist where their table says, but below none of the roots."""
         roots = [Path(root).resolve() for root in self.roots]

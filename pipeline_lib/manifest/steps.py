@@ -186,6 +186,8 @@ def match_files(videos: Sequence[ListedVideo], index: FileIndex, dataset: Datase
         matched.append(video._replace(path=stored_path, reason=video.reason or reason))
     if isinstance(index, TableIndex) and (dataset.format == "table" or folders):
         index.refuse_ambiguous(matched)
+        if dataset.format == "table":
+            index.refuse_strays(matched)
     return matched
 
 

@@ -115,6 +115,7 @@ def _read_recordings(
     """Read a table of events, and list each recording as one video with the classes of its events."""
     if dataset.max_seconds is not None:
         raise UserError("config.yaml: dataset.max_seconds could cut off the events of a recording. Remove the key.")
+    raise_bad_rows([f"{table.path}: {missing_video(name, index)}" for name in index.strays(table.paths())])
     recordings = read_recordings(table, ClassMap(dataset.classes), index, notes)
     if not any(recording.events for recording in recordings):
         raise TooFewLabels(f"{table.path} has no events in its annotated time. Label a few events of each class.")
@@ -143,7 +144,6 @@ def _read_table(path: Path, options: FitOptions) -> Labels:
     dataset = _dataset(options, **source)
 
     index = TableIndex(dataset.videos, bases=table_folders(dataset))
-    raise_bad_rows([f"{path}: {missing_video(name, index)}" for name in index.strays(table.paths())])
 
     # A list of whole clips may have columns for times, and leave them empty.
     has_times = any(table.parse(lambda row: row.get("start") or row.get("end")))
