@@ -155,7 +155,9 @@ def _is_stale(plan: Plan, summary: Path, _modification_time: int) -> bool:
     try:
         decision = reruns.decide(reruns.jobs.name(summary))
     except MissingDataError:
-        return True
+        # The lists can be counted before their videos arrive. Without the lists, the manifest is all that we know.
+        lists = annotation_paths(plan.configuration.datasets[summary.parent.name]).values()
+        return bool(lists) and all(path.exists() for path in lists)
     return decision.action == "run" and bool(decision.state.description)
 
 

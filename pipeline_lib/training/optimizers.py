@@ -135,7 +135,7 @@ def parameter_groups(network: nn.Module, settings: OptimizerConfig) -> list[dict
 
 def _head_parameters(network: nn.Module) -> set[nn.Parameter]:
     """Return the parameters of the classifier and the task head of every ``VideoNetwork`` in a module."""
-    params = set()
+    params: set[nn.Parameter] = set()
     for module in network.modules():
         if isinstance(module, VideoNetwork):
             for name, child in module.named_children():
