@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
+from pipeline_lib.orchestration.runtime.interrupts import INTERRUPTED
 from pipeline_lib.orchestration.runtime.slurm import QueueEntry, user_jobs
 from pipeline_lib.orchestration.runtime.slurm_commands import Submission, read_submissions
 from pipeline_lib.utils.errors import first_few
@@ -132,7 +133,7 @@ class QueueWatcher:
         self._was_unreachable = False
 
     def start(self) -> None:
-        """Keep reporting in a thread, until this process ends."""
+        """Keep reporting in a thread, until this process ends or is interrupted."""
         threading.Thread(target=self._watch, daemon=True).start()
 
     def report(self) -> list[WaitingJob]:
@@ -166,8 +167,8 @@ class QueueWatcher:
         interval = _MIN_POLL_SECONDS
         last_report = time.monotonic()
         submissions: list[Submission] = []
-        while True:
-            time.sleep(_MIN_POLL_SECONDS)
+        # An interrupt ends the wrapper of squeue, which would look as if SLURM did not answer.
+        while not INTERRUPTED.wait(_MIN_POLL_SECONDS):
             previous, submissions = submissions, read_submissions(self._path)
             if submissions != previous:
                 interval = _MIN_POLL_SECONDS
