@@ -124,6 +124,10 @@ class DistillationSummary:
         presentation = load_presentation(row.result.task)
         return all(presentation.is_at_chance(replicate.metrics) for replicate in row.result.replicates)
 
+    @property
+    def _are_all_at_chance(self) -> bool:
+        return all(map(self._is_at_chance, self.rows.values()))
+
     def _comparison(self, result: Result, other: str) -> Comparison | None:
         for comparison in self.report.comparisons:
             if comparison.first is result and comparison.second.name == self.report.spec.models.get(other):
@@ -186,6 +190,9 @@ class DistillationSummary:
         if self.report.spec.is_trial:
             return "Do not deploy these models: this was only a trial with shortened trainings."
 
+        if self._are_all_at_chance:
+            return f"Do not deploy a model yet: none is significantly above chance on {self._test_set}."
+
         row = self.recommended
         name = f"the {row.name}" if row.name in (DEFAULT_MODEL, "baseline") else f"`{row.name}`"
         accuracy = f"{self._score(row)}% {self.metric}"
@@ -206,13 +213,15 @@ class DistillationSummary:
         num_seeds = len(self.student.experiment.seeds)
         subject = f"With {counted(num_seeds, 'seed')}, the student" if num_seeds < MIN_REPLICATES else "The student"
 
+        if self._are_all_at_chance:
+            return f"Train longer, or evaluate on more {self.report.unit}s."
         if gain is None or gain.difference is None:
             return "The student could not be compared with the baseline."
         if _direction(gain) < 0:
             return f"{subject} is less accurate than the baseline, so distillation did not help."
         if _direction(gain) == 0:
             scores = f"{self._score(self.rows[DEFAULT_MODEL])}% and the baseline {self._score(self.rows['baseline'])}%"
-            return f"{subject} has {scores}, {self._why_not_significant(gain.difference)}."
+            return f"The student has {scores}, {self._why_not_significant(gain.difference)}."
 
         lead = f"{subject} beats the baseline by {_interval_text(gain)}"
         if control is None:
@@ -255,10 +264,7 @@ class DistillationSummary:
             )
 
         at_chance = [name for name, row in self.rows.items() if self._is_at_chance(row)]
-        if len(at_chance) == len(self.rows):
-            advice = f"Train longer, or evaluate on more {self.report.unit}s."
-            yield Caveat(f"No model is significantly above chance. {advice}", needs_action=True)
-        elif at_chance:
+        if at_chance and not self._are_all_at_chance:
             yield Caveat(f"These models are not significantly above chance: {', '.join(at_chance)}.")
 
         two_phase = self.rows.get("two_phase")

@@ -111,9 +111,8 @@ def test_another_model_is_recommended_only_if_it_is_significantly_better_and_nee
 
 
 def test_no_model_is_recommended_at_chance(summarize):
-    summary = summarize(student=27, baseline=25, two_phase=26)
-    assert not summary.headline.startswith("Deploy")
-    assert [caveat.needs_action for caveat in summary.caveats] == [True]
+    assert not summarize(student=27, baseline=25, two_phase=26).headline.startswith("Deploy")
+    assert not summarize(student=27, baseline=25, two_phase=26, teacher=90).headline.startswith("Deploy")
 
 
 @pytest.mark.parametrize(
