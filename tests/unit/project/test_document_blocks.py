@@ -142,7 +142,7 @@ def check_flowdistill(words: Sequence[str], plan: Plan) -> None:
 
 OUTPUTS = ("run", "d3d")
 """What the documents call the output folders of `fit` and `distill`."""
-EXPORTED_SCRIPTS = ("exported/predict.py", "d3d/export/predict.py")
+EXPORTED_SCRIPTS = ("exported/predict.py", "d3d/export/predict.py", "run/export/predict.py")
 """The scripts that the documents create with `flowdistill export`."""
 
 

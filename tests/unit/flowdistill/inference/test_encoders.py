@@ -325,7 +325,7 @@ def test_a_clip_is_identified_by_its_whole_content_and_its_span(tmp_path):
     (tmp_path / "a.mp4").write_bytes(b"video")
     entry = {"path": str(tmp_path / "a.mp4"), "digest": "sampled-0", "fps": 12.5}
     whole = clip_footage(entry)
-    assert whole.contents == (hashlib.sha256(b"video").hexdigest(),)
+    assert whole.content == hashlib.sha256(b"video").hexdigest()
     assert (whole.start, whole.end, whole.probe) == (0, None, {"fps": 12.5})
     part = clip_footage(entry | {"digest": "known", "start": 1.5, "end": 4.0})
-    assert (part.contents, part.start, part.end) == (("known",), 1.5, 4.0)
+    assert (part.content, part.start, part.end) == ("known", 1.5, 4.0)

@@ -197,9 +197,9 @@ def test_every_published_video_model_can_be_fine_tuned_without_settings(plan_wit
 
 def test_the_users_settings_take_precedence_over_the_record(plan_with):
     settings = {"preset": "gpu", "init_from": "deepmind/i3d_rgb_scratch", "protocols": ["two_clips"]}
-    settings |= {"frame_format": "short128_30fps", "overrides": {"sampling": {"num_frames": 8, "crop": 112}}}
+    settings |= {"frame_format": "short128_15fps", "overrides": {"sampling": {"num_frames": 8, "crop": 112}}}
     plan = plan_with(settings)
-    assert input_of(plan, "baseline") == (30, 8, 112, 128)
+    assert input_of(plan, "baseline") == (15, 8, 112, 128)
     assert plan.replicate(f"{TARGET}_baseline").training.protocol.num_clips == 2
 
 
