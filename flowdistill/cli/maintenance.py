@@ -173,6 +173,7 @@ def _collect_garbage(
 ) -> None:
     from pipeline_lib.artifacts import ledger
     from pipeline_lib.artifacts.locks import artifact_lock
+    from pipeline_lib.orchestration.checks.deleted_videos import may_lack_videos
     from pipeline_lib.orchestration.plan import load_plan
     from pipeline_lib.orchestration.reruns import Reruns, unreferenced
     from pipeline_lib.orchestration.runtime.invocations import paths_in_use
@@ -184,8 +185,10 @@ def _collect_garbage(
 
     if intermediates:
         paths = sorted(path for folder in ("frames", "motion") for path in root.glob(f"{folder}/*"))
-        datasets = plan.configuration.datasets
-        irreplaceable = [path for path in paths if path.name in datasets and not _has_videos(plan, path.name)]
+        reruns = Reruns(plan)
+        datasets = {path.name for path in paths} & plan.configuration.datasets.keys()
+        without_videos = {name for name in datasets if may_lack_videos(reruns, name)}
+        irreplaceable = [path for path in paths if path.name in without_videos]
         if irreplaceable:
             paths = [path for path in paths if path not in irreplaceable]
             print(f"Keeping shards whose videos may have been deleted: {first_few(irreplaceable)}.")
@@ -215,14 +218,6 @@ def _collect_garbage(
             kept = first_few(str(path) for path in in_use if in_use[path] == user)
             print(f"Keeping files that an active run is using: {kept}.\n{user}")
         _remove({path: label for path, label in labels.items() if path not in in_use}, yes)
-
-
-def _has_videos(plan: "Plan", name: str) -> bool:
-    """Return whether a dataset's manifest is not kept, and none of its folders of videos is gone."""
-    from pipeline_lib.utils.storage import as_path
-
-    dataset = plan.configuration.datasets[name]
-    return not dataset.keep_manifest and all(as_path(folder).is_dir() for folder in dataset.videos)
 
 
 def _inside(root: Path, paths: list[Path]) -> list[Path]:

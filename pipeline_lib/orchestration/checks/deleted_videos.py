@@ -9,7 +9,7 @@ from pathlib import Path
 
 from pipeline_lib.artifacts.manifest_summary import read_summary
 from pipeline_lib.artifacts.tables import read_table
-from pipeline_lib.config.data import DatasetConfig
+from pipeline_lib.config.data import DatasetConfig, missing_data
 from pipeline_lib.config.motions import METHODS
 from pipeline_lib.datasets.annotation_files import annotation_paths, read_listing
 from pipeline_lib.datasets.matching import video_sizes
@@ -31,6 +31,16 @@ def deleted_video_problems(reruns: Reruns, pending: Sequence[str]) -> Iterator[s
         if reruns.job(name).stage == "manifest":
             yield from _dropped_videos(reruns, name)
     yield from _unreadable_shards(reruns, pending)
+
+
+def may_lack_videos(reruns: Reruns, name: str) -> bool:
+    """Return whether a dataset's shards may be irreplaceable, because its videos or its annotations are gone."""
+    datasets = reruns.plan.configuration.datasets
+    parent = datasets[name].subset_of or name
+    if datasets[parent].keep_manifest or missing_data(parent, datasets[parent]):
+        return True
+    # A purge deletes the files and leaves their folders.
+    return any(_dropped_videos(reruns, reruns.jobs.name(reruns.layout.summary(parent))))
 
 
 def _dropped_videos(reruns: Reruns, manifest: str) -> Iterator[str]:

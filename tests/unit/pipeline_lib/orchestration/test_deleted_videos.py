@@ -1,5 +1,6 @@
 """Test that deleted videos never cost finished work, and that a kept manifest makes them unnecessary."""
 
+import json
 import shutil
 from pathlib import Path
 from typing import Any
@@ -8,6 +9,7 @@ import pytest
 from ledger_entries import update
 from tiny_lab import ROWS, Lab
 
+from flowdistill.__main__ import main
 from pipeline_lib.artifacts import fingerprint
 from pipeline_lib.artifacts.provenance import artifact_digest
 from pipeline_lib.config.data import check_data
@@ -56,6 +58,21 @@ def test_deleted_videos_stop_the_run_until_the_manifest_is_kept(lab: Lab, patter
         pending(lab.plan())
     assert not pending(lab.plan(KEEP))
     assert not pending(lab.plan(KEEP, dataset(videos=[])))
+
+
+@pytest.mark.parametrize(
+    ("pattern", "is_kept"),
+    [("videos/new.mp4", False), ("videos/train0.mp4", True), ("videos/*", True), ("videos", True)],
+)
+def test_gc_removes_only_the_frames_that_can_be_extracted_again(lab: Lab, pattern: str, is_kept: bool) -> None:
+    shards = frames(lab.plan())
+    for path in list(lab.folder.glob(pattern)):
+        shutil.rmtree(path) if path.is_dir() else path.unlink()
+    configfile = lab.folder / "lab.yaml"
+    configfile.write_text(json.dumps(lab.changes()))
+
+    assert main(["gc", "--intermediates", "--yes", "--configfile", str(configfile)]) == 0
+    assert [shard.exists() for shard in shards] == [is_kept, is_kept]
 
 
 def test_a_video_is_dropped_if_its_row_is_removed_or_the_manifest_is_forced(lab: Lab) -> None:
