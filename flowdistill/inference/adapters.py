@@ -266,6 +266,12 @@ class ClipAdapter(Adapter):
     def classify(self, video: JpegVideo, protocol: EvalConfig) -> Prediction:
         """Classify a video that is in the model's frame format."""
         logits = self._run(video, protocol, TASK.forward(self.model, self.config.modality))
+        if not logits.isfinite().all():
+            raise UserError(
+                f"The scores of {self.name} are not finite, because its activations overflow. If its training has "
+                "diverged, use an earlier checkpoint."
+            )
+
         probabilities = to_probabilities(logits.numpy(), self.config.multi_label)
         return Prediction(
             self.classes,

@@ -85,6 +85,19 @@ def test_a_truncated_checkpoint_is_refused(packed: PackedSet, tmp_path: Path) ->
         convert_file(checkpoint, spec.model)
 
 
+def test_weights_that_are_about_to_diverge_give_no_prediction(packed: PackedSet, tmp_path: Path) -> None:
+    spec = tiny_training(packed, model=SLOW, recipe=SHORT)
+    predictor = load_model(train_and_keep_checkpoints(spec, packed, tmp_path) / "step_000000002.pt", device="cpu")
+    frames = np.random.default_rng(0).integers(0, 256, (8, 32, 32, 3), np.uint8)
+    assert np.isfinite(predictor.predict(frames).probabilities).all()
+
+    # These weights are finite, so a training would save them, but their activations are not.
+    for parameter in predictor.model.parameters():
+        parameter.detach().mul_(1e20)
+    with pytest.raises(UserError, match="not finite"):
+        predictor.predict(frames)
+
+
 def test_resuming_with_other_settings_equals_a_training_that_had_them_from_that_step_on(
     packed: PackedSet, tmp_path: Path
 ) -> None:
