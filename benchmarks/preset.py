@@ -25,7 +25,7 @@ loss are those of the trainer, and tests/unit/pipeline_lib/training/test_preset_
 
 import argparse
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import cache
 from pathlib import Path
@@ -61,6 +61,7 @@ from pipeline_lib.training.optimizers import build_optimizer, learning_rate, set
 RESULTS = REPOSITORY / "benchmarks/results/preset.json"
 FIT_RESULTS = REPOSITORY / "benchmarks/results/encoders.json"
 DATASETS = ("grid_lips", "surveillance_fights", "jhmdb")
+COLUMNS = ("input", "CPU s", "lips", "fights", "JHMDB", "mean")
 LABEL_SMOOTHING = 0.1
 RECIPE = {
     "source": "benchmarks/preset.py",
@@ -135,7 +136,7 @@ class Setting:
 
 ENCODER = Setting("encoder", "features", 0.03)
 SETTINGS = (
-    *(Setting("xclip", "features", lr) for lr in (1e-3, 3e-3, 1e-2)),
+    *(Setting("xclip", "features", lr) for lr in (3e-4, 1e-3, 3e-3, 1e-2)),
     # This trains X-CLIP's temporal transformer, which is the only part that knows the order of the frames.
     Setting("xclip", "stage4", 3e-5, 100),
     Setting("xclip", "stage4", 3e-4, 10),
@@ -448,8 +449,51 @@ def accuracy_cells(correct: Outcomes) -> list[str]:
     return [*(f"{100 * flags.mean():.1f}" for flags in correct.values()), f"{mean_accuracy(correct):.1f}"]
 
 
+def describe(stage: str, setting: Setting) -> list[str]:
+    """Format a setting, its input, and the CPU seconds of its training steps on all datasets."""
+    network = NETWORKS[setting.network]
+    trained = "linear probe" if setting.is_probe else f"fine-tuned after `{setting.freeze_until}`"
+    seconds = sum(record["cpu_seconds"] for record in read_results(RESULTS)[stage][setting.name].values())
+    return [f"{network.title}, {trained}", f"{network.num_frames} × {network.side}²", f"{seconds:.0f}"]
+
+
+def tuning_table(media: Path, settings: Sequence[Setting]) -> str:
+    """Format the best probe and the best fine-tuning of each network."""
+    rows = []
+    for network in CANDIDATES:
+        probe, fine_tuning = best_settings(settings, network)
+        gain = lead(media, "tune", outcomes("tune", fine_tuning), outcomes("tune", probe))
+        for setting, gain_cell in ((probe, ""), (fine_tuning, gain)):
+            student = f"{mean_accuracy(outcomes('tune', setting, 'student')):.1f}"
+            rows.append([*describe("tune", setting), *accuracy_cells(outcomes("tune", setting)), gain_cell, student])
+    return markdown_table(["training clips", *COLUMNS, "minus the probe", "its student"], rows)
+
+
+def final_table(media: Path, probe: Setting, fine_tuning: Setting) -> str:
+    """Format the results on the test videos, with the two differences that the goals are about."""
+    frozen = outcomes("test", probe)
+    baseline = outcomes("test", fine_tuning)
+    student = outcomes("test", fine_tuning, "student")
+    fit = fit_outcomes(media)
+
+    gain = f"{lead(media, 'test', baseline, frozen)} against the probe"
+    gap = f"{lead(media, 'test', student, fit)} against `fit`"
+    rows = [
+        [*describe("test", probe), *accuracy_cells(frozen), ""],
+        [*describe("test", fine_tuning), *accuracy_cells(baseline), gain],
+        ["its student", "", "", *accuracy_cells(student), gap],
+        ["`fit`", "its defaults", "", *accuracy_cells(fit), ""],
+    ]
+    return markdown_table(["test videos", *COLUMNS, "difference"], rows)
+
+
 def report(media: Path, settings: Sequence[Setting]) -> None:
-    """Update the tables in docs/results.md."""
+    """Update the tables in docs/results.md. The test's table is left out until its records are complete."""
+    tables = [tuning_table(media, settings)]
+    chosen = choose(settings)
+    if all(outcomes("test", setting) for setting in chosen):
+        tables.append(final_table(media, *chosen))
+    update_page("results.md", "benchmarks/preset.py", "\n\n".join(tables))
 
 
 def main() -> None:

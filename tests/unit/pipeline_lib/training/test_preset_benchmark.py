@@ -35,4 +35,4 @@ def test_cached_activations_give_the_gradients_of_the_whole_model(
 
         torch.testing.assert_close(logits, expected_logits, rtol=1e-4, atol=0)
         for parameter, expected in pairs:
-            torch.testing.assert_close(parameter.grad, expected.grad)
+            torch.testing.assert_close(parameter.grad, expected.grad, rtol=1e-4, atol=0)
