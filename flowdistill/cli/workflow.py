@@ -3,6 +3,7 @@
 import logging
 import os
 import shlex
+import textwrap
 from contextlib import chdir
 from dataclasses import asdict, replace
 from pathlib import Path
@@ -157,6 +158,7 @@ def _publish_results(folder: "DistillFolder", plan: "Plan") -> str:
     from flowdistill.runs.distill_folder import DATASET
     from flowdistill.runs.held_out import HELD_OUT
     from flowdistill.workflow.distill_tables import SPLIT_TABLE, write_tables
+    from pipeline_lib.report.distillation import SCREEN_WIDTH
     from pipeline_lib.report.terminal import final_summary
 
     report = plan.report(folder.target())
@@ -170,7 +172,11 @@ def _publish_results(folder: "DistillFolder", plan: "Plan") -> str:
         # Without --kind, `fit` would take a table of segments for the events of recordings.
         table = folder.path / SPLIT_TABLE
         commands.append(suggest("fit", table, "--kind", "clips", "-o", folder.path / "fit", with_config=False))
-    return final_summary(report, plan.layout, folder.path / HELD_OUT, commands)
+    summary = final_summary(report, plan.layout, folder.path / HELD_OUT, commands)
+
+    config = plan.configuration
+    preset = config.distill_presets[config.distillations[DATASET].preset]
+    return "\n".join([summary, *textwrap.wrap(preset.final_note, SCREEN_WIDTH)])
 
 
 def status(

@@ -45,6 +45,8 @@ class DistillPreset(Section):
     description: str
     notes: list[str] = []
     """Notes that are printed before training, and shown in the report."""
+    final_note: str = ""
+    """A note that `flowdistill distill` prints after its results."""
     model: ModelConfig
     pretrained: bool
     """Start from the model's published video weights or, if it has none, from ImageNet weights."""

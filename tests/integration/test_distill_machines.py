@@ -83,6 +83,7 @@ def test_the_gpu_preset_fits_on_a_small_gpu(major: int, gib: int, precision: str
     done = subprocess.run(command, cwd=folder, env=variables, capture_output=True, text=True, check=False)
     text = done.stdout + done.stderr
     assert done.returncode == 0 and "Simulated GPU" in text and "UserWarning" not in text, text
+    assert "`flowdistill fit`" in done.stdout.rpartition("Report:")[2]
 
     output = folder / "run/output"
     assert (output / "report/distill_mine.html").is_file()

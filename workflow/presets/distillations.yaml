@@ -3,6 +3,10 @@
 distill_presets:
   gpu:
     description: pretrained networks and TV-L1 flow, for a GPU
+    # The figures are from docs/results.md.
+    final_note: >-
+      Compare the student with `flowdistill fit`, which needs no GPU. On eight small datasets, `fit` had 79.7% top-1,
+      and a student with a pretrained baseline had 73.2%.
     model: {name: torchvision/r2plus1d_18}
     pretrained: true
     frame_format: distill_gpu
