@@ -16,6 +16,7 @@ The protocol:
   tuning, the motion encoder stands in for both of the student's motion models.
 - Test. The student averages the fine-tuned network with the motion models that `student.py small` has recorded for the
   same videos, and `encoders.py` has recorded the results of `fit`.
+  This script trains neither the flow teacher nor D3D.
 - Goals. Averaged over the datasets, fine-tuning is 3 points above its probe, and the student at most 2 below `fit`.
 
 A CPU can afford this only with a shortcut: the frozen layers see one center clip of each video once, and the other
@@ -434,11 +435,11 @@ def fit_outcomes(media: Path) -> Outcomes:
     return correct
 
 
-def lead(media: Path, stage: str, first: Outcomes, second: Outcomes) -> str:
-    """Format the mean difference in accuracy between two models, with its paired 95% interval over groups."""
+def lead(media: Path, first: Outcomes, second: Outcomes) -> str:
+    """Format the mean difference in test accuracy between two models, with its paired 95% interval over groups."""
     differences = []
     for dataset in DATASETS:
-        groups = dataset + "/" + split_videos(media, dataset, stage)[1]["group"].astype(str)
+        groups = dataset + "/" + split_videos(media, dataset, "test")[1]["group"].astype(str)
         differences.append(paired_difference(first[dataset], second[dataset], groups))
     mean = Difference.of_splits(differences)
     return f"{signed(100 * mean.mean)} ({signed(100 * mean.low)} to {signed(100 * mean.high)})"
@@ -452,21 +453,32 @@ def accuracy_cells(correct: Outcomes) -> list[str]:
 def describe(stage: str, setting: Setting) -> list[str]:
     """Format a setting, its input, and the CPU seconds of its training steps on all datasets."""
     network = NETWORKS[setting.network]
-    trained = "linear probe" if setting.is_probe else f"fine-tuned after `{setting.freeze_until}`"
+    trained = "probe" if setting.is_probe else f"frozen until `{setting.freeze_until}`"
     seconds = sum(record["cpu_seconds"] for record in read_results(RESULTS)[stage][setting.name].values())
-    return [f"{network.title}, {trained}", f"{network.num_frames} × {network.side}²", f"{seconds:.0f}"]
+    return [
+        f"{network.title}, {trained}, lr {setting.lr:g}",
+        f"{network.num_frames} × {network.side}²",
+        f"{seconds:.0f}",
+    ]
 
 
-def tuning_table(media: Path, settings: Sequence[Setting]) -> str:
-    """Format the best probe and the best fine-tuning of each network."""
+def tuning_table(settings: Sequence[Setting]) -> str:
+    """Format the results of all settings on the held-out training clips, as far as they are recorded."""
     rows = []
-    for network in CANDIDATES:
-        probe, fine_tuning = best_settings(settings, network)
-        gain = lead(media, "tune", outcomes("tune", fine_tuning), outcomes("tune", probe))
-        for setting, gain_cell in ((probe, ""), (fine_tuning, gain)):
-            student = f"{mean_accuracy(outcomes('tune', setting, 'student')):.1f}"
-            rows.append([*describe("tune", setting), *accuracy_cells(outcomes("tune", setting)), gain_cell, student])
-    return markdown_table(["training clips", *COLUMNS, "minus the probe", "its student"], rows)
+    for setting in settings:
+        records = read_results(RESULTS)["tune"].get(setting.name)
+        if records is None:
+            continue
+        if outcomes("tune", setting):
+            student = mean_accuracy(outcomes("tune", setting, "student"))
+            cells = [*accuracy_cells(outcomes("tune", setting)), f"{student:.1f}"]
+        else:
+            # The datasets run in order, so the missing ones are the last.
+            recorded = [records[dataset]["baseline"] for dataset in DATASETS if dataset in records]
+            cells = [f"{100 * as_array(flags).mean():.1f}" for flags in recorded]
+            cells += ["–"] * (len(DATASETS) + 2 - len(cells))
+        rows.append([*describe("tune", setting), *cells])
+    return markdown_table(["training clips", *COLUMNS, "its student"], rows)
 
 
 def final_table(media: Path, probe: Setting, fine_tuning: Setting) -> str:
@@ -476,8 +488,8 @@ def final_table(media: Path, probe: Setting, fine_tuning: Setting) -> str:
     student = outcomes("test", fine_tuning, "student")
     fit = fit_outcomes(media)
 
-    gain = f"{lead(media, 'test', baseline, frozen)} against the probe"
-    gap = f"{lead(media, 'test', student, fit)} against `fit`"
+    gain = f"{lead(media, baseline, frozen)} against the probe"
+    gap = f"{lead(media, student, fit)} against `fit`"
     rows = [
         [*describe("test", probe), *accuracy_cells(frozen), ""],
         [*describe("test", fine_tuning), *accuracy_cells(baseline), gain],
@@ -489,10 +501,11 @@ def final_table(media: Path, probe: Setting, fine_tuning: Setting) -> str:
 
 def report(media: Path, settings: Sequence[Setting]) -> None:
     """Update the tables in docs/results.md. The test's table is left out until its records are complete."""
-    tables = [tuning_table(media, settings)]
-    chosen = choose(settings)
-    if all(outcomes("test", setting) for setting in chosen):
-        tables.append(final_table(media, *chosen))
+    tables = [tuning_table(settings)]
+    if all(outcomes("tune", setting) for setting in settings):
+        chosen = choose(settings)
+        if all(outcomes("test", setting) for setting in chosen):
+            tables.append(final_table(media, *chosen))
     update_page("results.md", "benchmarks/preset.py", "\n\n".join(tables))
 
 
