@@ -16,7 +16,7 @@ from pipeline_lib.orchestration.plan import load_plan
 
 ROOT = Path(__file__).parents[1]
 ENTRY_POINTS = ("fit", "load_model", "Predictor")
-RETURNED = ("temporal.timeline.Timeline", "temporal.events.Event")
+RETURNED = ("inference.timeline.Timeline", "inference.events.Event")
 
 
 def _cell(text: str) -> str:
