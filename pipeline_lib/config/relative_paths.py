@@ -62,7 +62,11 @@ def _location_record(file: Path) -> Path:
 def former_folder(file: Path) -> Path | None:
     """Return the folder in which a configuration file was last saved, or None if that has not been recorded."""
     record = _location_record(file)
-    return Path(record.read_text("utf-8", "surrogateescape")) if record.is_file() else None
+    if not record.is_file():
+        return None
+    folder = Path(record.read_text("utf-8", "surrogateescape"))
+    # A path from another operating system would be taken as relative to the working folder.
+    return folder if folder.is_absolute() else None
 
 
 def remember_location(file: Path) -> None:
