@@ -64,7 +64,7 @@ def compared(plan: Plan, target: str, finished: Sequence[Replicate]) -> list[dic
                 "second": replicates[1][0].trained.init_from,
                 "errors": [round(mean_error([seeds])[0], 4) for seeds in paths],
                 "difference": {name: round(getattr(difference, name), 4) for name in ("mean", "low", "high")},
-                "interval_over": difference.over,
+                "interval_over": difference.over(),
                 "num_videos": difference.num_videos,
                 "num_seeds": len(replicates[0]),
                 "no_motion": round(metrics[0]["end_point_error_zeros"], 4),

@@ -279,13 +279,12 @@ class Difference:
         """Upper end of the 95% CI."""
         return min(self.limit, self.mean + math.hypot(self.video_margin, self.replicate_margin))
 
-    @property
-    def over(self) -> str:
-        """Description of the sources of variance that the CI covers."""
+    def over(self, unit: str = "video") -> str:
+        """Describe the sources of variance that the CI covers. ``unit`` is what to call a sample."""
         fewer, more = sorted((self.num_first, self.num_second))
-        videos = "videos"
+        videos = f"{unit}s"
         if self.num_groups < self.num_videos:
-            videos = f"{self.num_groups} groups of videos" if self.num_groups > 1 else "the videos of one group"
+            videos = f"{self.num_groups} groups of {unit}s" if self.num_groups > 1 else f"the {unit}s of one group"
         if more < MIN_REPLICATES:
             sources = f"{videos} only; fewer than {MIN_REPLICATES} seeds"
         elif fewer >= MIN_REPLICATES:

@@ -118,7 +118,7 @@ def _sweep_differences(entries: Sequence[Comparison]) -> str:
 
 
 def _comparison_tile(
-    entries: Sequence[Comparison], inputs: Mapping[str, TrainingInputs], names_protocol: bool
+    entries: Sequence[Comparison], inputs: Mapping[str, TrainingInputs], names_protocol: bool, unit: str
 ) -> SummaryTile:
     """Summarize one comparison, or those of all values of a sweep.
 
@@ -128,7 +128,7 @@ def _comparison_tile(
     assert entry.difference is not None
     if len(entries) == 1:
         label = f"{entry.label}, {entry.first.protocol}" if names_protocol else entry.label
-        detail = f"{label}: {entry.column.format_difference(entry.difference)}."
+        detail = f"{label}: {entry.column.format_difference(entry.difference, unit)}."
     else:
         detail = _sweep_differences(entries)
 
@@ -140,7 +140,7 @@ def _comparison_tile(
             question = f"Did {first.method} help?"
         if first.num_videos != second.num_videos:
             detail += (
-                f" The first model was trained on {first.num_videos:,} videos, the second on {second.num_videos:,}."
+                f" The first model was trained on {first.num_videos:,} {unit}s, the second on {second.num_videos:,}."
             )
 
     directions = Counter(other.verdict.split()[0] for other in entries)
@@ -170,7 +170,7 @@ def _tiles(report: Report, inputs: Mapping[str, TrainingInputs]) -> list[Summary
     for entries in list(families.values())[:1]:
         comparable = [entry for entry in entries if entry.difference is not None]
         if comparable:
-            tiles.append(_comparison_tile(comparable, inputs, has_protocols))
+            tiles.append(_comparison_tile(comparable, inputs, has_protocols, report.unit))
 
     findings = [finding for dataset in report.datasets.values() for finding in dataset.findings]
     if any(finding.check == "split" for finding in findings):

@@ -88,8 +88,8 @@ def _bars(values: pd.Series, xlabel: str) -> Figure:
     return figure
 
 
-def _caption(num_classes: int, examples: str) -> str:
-    caption = f" In parentheses: {examples} per class."
+def _caption(num_classes: int, examples: str, unit: str) -> str:
+    caption = f" In parentheses: {examples.replace('video', unit)} per class."
     if num_classes > 2 * TOP_CLASSES:
         return f" Of {num_classes} classes, the first and last {TOP_CLASSES} are shown.{caption}"
     return caption
@@ -107,7 +107,8 @@ def draw_scores(report: Report) -> list[RenderedPlot]:
             names = [f"{name} ({count})" for name, count in table[presentation.examples].items()]
             figure = _bars(100 * table["score"].set_axis(names), f"{presentation.class_metric}, %")
             title = f"{result.name}, {presentation.class_metric} per class"
-            plots.append(RenderedPlot(figure, title, f"{title}.{_caption(len(table), presentation.examples)}"))
+            caption = _caption(len(table), presentation.examples, report.unit)
+            plots.append(RenderedPlot(figure, title, f"{title}.{caption}"))
     return plots
 
 
@@ -123,7 +124,7 @@ def draw_gains(report: Report) -> list[RenderedPlot]:
         title = f"{label}, {presentation.class_metric} per class"
         caption = (
             f"{title}: {sum(gains > EQUAL)} better, {sum(gains.abs() <= EQUAL)} equal (±{EQUAL} points), "
-            f"{sum(gains < -EQUAL)} worse.{_caption(len(gains), presentation.examples)}"
+            f"{sum(gains < -EQUAL)} worse.{_caption(len(gains), presentation.examples, report.unit)}"
         )
         plots.append(RenderedPlot(_bars(gains, f"difference in {presentation.class_metric}, points"), title, caption))
     return plots

@@ -100,7 +100,7 @@ def _difference_records(report: Report) -> Iterator[dict[str, Any]]:
                 "difference": _displayed(entry.column, difference.mean),
                 "low": _displayed(entry.column, difference.low),
                 "high": _displayed(entry.column, difference.high),
-                "interval_over": difference.over,
+                "interval_over": difference.over(report.unit),
                 "videos": difference.num_videos,
             }
         yield record | {"verdict": entry.verdict, "notes": entry.problem}
@@ -144,9 +144,10 @@ def _latex_table(header: list[str], rows: list[list[str]], num_left: int, captio
     return "\n".join(lines)
 
 
-def _latex_results(table: Table) -> str:
+def _latex_results(table: Table, unit: str) -> str:
     columns = [column for column in table.columns if column.reported]
-    header = ["Experiment", "Input", *(f"{column.label} ({column.unit})" for column in columns), "Runs", "Videos"]
+    labels = [f"{column.label} ({column.unit})" for column in columns]
+    header = ["Experiment", "Input", *labels, "Runs", f"{unit.capitalize()}s"]
     rows = []
     footnotes: dict[int, str] = {}
     for row in table.rows:
@@ -162,7 +163,7 @@ def _latex_results(table: Table) -> str:
     sentences = [f"Results on {table.dataset}, protocol {table.protocol}."]
     cells = [cell for row in rows for cell in row]
     if any("[" in cell for cell in cells):
-        sentences.append("Brackets give the 95% CI over videos.")
+        sentences.append(f"Brackets give the 95% CI over {unit}s.")
     if any("±" in cell for cell in cells):
         sentences.append("± gives the standard deviation over runs.")
     sentences += [f"({number}) {text}" for number, text in sorted(footnotes.items())]
@@ -173,9 +174,10 @@ def _latex_differences(report: Report) -> str:
     rows = []
     for entry in report.comparisons:
         difference = entry.difference
-        text = "–" if difference is None else entry.column.format_difference(difference)
+        text = "–" if difference is None else entry.column.format_difference(difference, report.unit)
         rows.append([entry.label, entry.first.protocol, text])
-    return _latex_table(["Comparison", "Protocol", "Difference"], rows, 3, "Paired differences on the same videos.")
+    caption = f"Paired differences on the same {report.unit}s."
+    return _latex_table(["Comparison", "Protocol", "Difference"], rows, 3, caption)
 
 
 def results_file(report: Report, rows: Rows, suffix: str) -> str:
@@ -194,7 +196,10 @@ def results_file(report: Report, rows: Rows, suffix: str) -> str:
 
     if rows == "runs":
         raise UserError("--rows runs requires a .csv or .json file.")
-    tables = [_latex_differences(report)] if rows == "differences" else map(_latex_results, result_tables(report))
+    if rows == "differences":
+        tables = [_latex_differences(report)]
+    else:
+        tables = [_latex_results(table, report.unit) for table in result_tables(report)]
     summary = DistillationSummary.of(report)
     if summary is not None and rows == "experiments":
         caption = " ".join([summary.legend, *(caveat.text for caveat in summary.caveats)])

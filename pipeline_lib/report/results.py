@@ -235,11 +235,11 @@ class MetricColumn:
         """Scale and format a difference with its sign, without the unit."""
         return signed(self.factor * difference, self.decimals)
 
-    def format_difference(self, difference: Difference) -> str:
+    def format_difference(self, difference: Difference, sample: str = "video") -> str:
         """Format a difference with its unit and CI, such as ``+1.2 points (95% CI −0.1 to +2.4, over videos)``."""
         mean, low, high = map(self.signed, (difference.mean, difference.low, difference.high))
         unit = "points" if self.unit == "%" else self.unit
-        return f"{mean} {unit} (95% CI {low} to {high}, over {difference.over})"
+        return f"{mean} {unit} (95% CI {low} to {high}, over {difference.over(sample)})"
 
 
 class ClassDifference(NamedTuple):

@@ -221,10 +221,10 @@ def _table(report: Report, results: Sequence[Result]) -> Table:
 
 def results_text(report: Report) -> str:
     """Format the results tables for the terminal."""
-    return "\n\n".join(map(_table_text, result_tables(report)))
+    return "\n\n".join(_table_text(table, report.unit) for table in result_tables(report))
 
 
-def _table_text(table: Table) -> str:
+def _table_text(table: Table, sample: str) -> str:
     rows = table.rows
     cells = {"experiment": [with_marks(row.result.name, row.marks + row.caveat_marks) for row in rows]}
     cells["input"] = [row.modality for row in rows]
@@ -235,7 +235,7 @@ def _table_text(table: Table) -> str:
         if column.reported:
             header = column.label if column.unit == "%" else column.with_unit
             cells[header] = [f"{row.mean(column)} {row.spread(column)}".strip() for row in rows]
-    cells["videos"] = [str(row.result.num_videos) for row in rows]
+    cells[f"{sample}s"] = [str(row.result.num_videos) for row in rows]
     if table.has_paper:
         cells["paper"] = [with_marks(row.reported, row.paper_marks) for row in rows]
     manifests = ", ".join(f"manifest {name[:12]}" for name in table.manifests)
@@ -245,14 +245,14 @@ def _table_text(table: Table) -> str:
     return "\n".join([title, body, *table.footnotes.lines()])
 
 
-def differences_text(comparisons: Sequence[Comparison]) -> str:
+def differences_text(report: Report) -> str:
     """Format the differences and their CIs for the terminal, or return "" if there are none."""
     lines = []
-    for entry in comparisons:
+    for entry in report.comparisons:
         text = entry.problem
         if entry.difference is not None:
-            text = entry.column.format_difference(entry.difference)
-            text += f" on {entry.difference.num_videos} videos: {entry.verdict}"
+            text = entry.column.format_difference(entry.difference, report.unit)
+            text += f" on {entry.difference.num_videos} {report.unit}s: {entry.verdict}"
         lines.append(f"{entry.label} ({entry.first.protocol}): {text}")
     return "\n".join(lines)
 

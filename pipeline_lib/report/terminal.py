@@ -33,7 +33,7 @@ def results_summary(spec: ReportSpec, layout: Layout, warning: str = "") -> str:
     for name, dataset in report.datasets.items():
         findings = [with_details_command(finding, layout.manifest_folder(name)) for finding in dataset.findings]
         checks.append(findings_text(findings, f"Data checks of {name}"))
-    tables = [*map(paper_text, paper_views(report)), results_text(report), differences_text(report.comparisons)]
+    tables = [*map(paper_text, paper_views(report)), results_text(report), differences_text(report)]
     if warning:
         tables.insert(0, "The following results may be STALE: see the warning at the end.")
 

@@ -88,7 +88,7 @@ def _loss_terms(replicates: Sequence[TrainingLog]) -> list[str]:
 
 
 @styled
-def losses(logs: Logs) -> list[RenderedPlot]:
+def losses(logs: Logs, unit: str = "video") -> list[RenderedPlot]:
     """Plot each replicate's total loss, loss terms and validation loss, one panel per experiment that has a curve."""
     terms_by_name = {name: _loss_terms(replicates) for name, replicates in logs.items()}
     panels = {name: terms for name, terms in terms_by_name.items() if terms}
@@ -106,19 +106,19 @@ def losses(logs: Logs) -> list[RenderedPlot]:
                 label,
                 all_terms.index(term),
             )
-        title = f"{name}\n{_validated_on(logs[name])}" if VALIDATION in terms else name
+        title = f"{name}\n{_validated_on(logs[name], unit)}" if VALIDATION in terms else name
         axes.set(title=title, ylim=(0, 1.05 * axes.get_ylim()[1]))
     add_legend(figure)
     caption = "The logged loss and its terms, with their moving averages. A band is the range of three or more runs."
     if VALIDATION in all_terms:
-        caption += " Dots: cross-entropy on the validation videos."
+        caption += f" Dots: cross-entropy on the validation {unit}s."
     return [RenderedPlot(figure, "Training loss by experiment", caption)]
 
 
-def _validated_on(replicates: Sequence[TrainingLog]) -> str:
+def _validated_on(replicates: Sequence[TrainingLog], unit: str) -> str:
     """Say how many videos an experiment was validated on, such as ``64 validation videos``."""
     counts = sorted({int(log[VALIDATION_VIDEOS].iloc[-1]) for log in replicates if VALIDATION_VIDEOS in log})
-    return f"{'/'.join(f'{count:,}' for count in counts)} validation videos".strip()
+    return f"{'/'.join(f'{count:,}' for count in counts)} validation {unit}s".strip()
 
 
 class _ErrorPanel(NamedTuple):
@@ -127,27 +127,28 @@ class _ErrorPanel(NamedTuple):
     experiments: list[str]
 
 
-def _error_panels(logs: Logs, datasets: Mapping[str, str]) -> list[_ErrorPanel]:
+def _error_panels(logs: Logs, datasets: Mapping[str, str], unit: str) -> list[_ErrorPanel]:
     """Assign the logged accuracies to panels. Validation curves share a panel only if they use the same videos."""
     panels = []
     for accuracy, title in TRAINING_ACCURACIES.items():
         panels.append(_ErrorPanel(title, accuracy, [name for name in logs if _has_curve(logs[name], accuracy)]))
 
     validated = [name for name in logs if _has_curve(logs[name], VALIDATION_TOP1)]
-    by_videos = group_by(validated, lambda name: f"{_validated_on(logs[name])} of {datasets[name]}")
+    by_videos = group_by(validated, lambda name: f"{_validated_on(logs[name], unit)} of {datasets[name]}")
     panels += [_ErrorPanel(title, VALIDATION_TOP1, names) for title, names in by_videos.items()]
     return [panel for panel in panels if panel.experiments]
 
 
 @styled
-def errors(logs: Logs, datasets: Mapping[str, str]) -> list[RenderedPlot]:
+def errors(logs: Logs, datasets: Mapping[str, str], unit: str = "video") -> list[RenderedPlot]:
     """Plot the top-1 error in percent.
 
     Args:
         logs: The training logs.
         datasets: Experiment → the name of its dataset and splits.
+        unit: What to call a sample.
     """
-    panels = _error_panels(logs, datasets)
+    panels = _error_panels(logs, datasets, unit)
     if not panels:
         return []
     figure = panel_figure((4.8, 3.0), len(panels), max_columns=2, xlabel="step", ylabel="error, %", ylim=(0, 100))
@@ -161,7 +162,7 @@ def errors(logs: Logs, datasets: Mapping[str, str]) -> list[RenderedPlot]:
     accuracies = {panel.accuracy for panel in panels}
     caption = "Top-1 error during training."
     if VALIDATION_TOP1 in accuracies:
-        caption += " Validation uses one center clip per video and precedes PreciseBN, so the results above can differ."
+        caption += " Validation uses only the center clip and precedes PreciseBN, so the results above can differ."
     unvalidated = [name for name in logs if _has_curve(logs[name], "top1") and VALIDATION not in logs[name][0]]
     if unvalidated:
         caption += f" There is no validation curve for {', '.join(unvalidated)}; the recipe's val_every adds one."
@@ -177,10 +178,10 @@ def _draw_errors(report: Report) -> list[RenderedPlot]:
     for experiment in report.spec.experiments:
         splits = "" if experiment.splits == [1] else f", split {'/'.join(map(str, experiment.splits))}"
         datasets[experiment.name] = experiment.dataset + splits
-    return errors(report.logs, datasets)
+    return errors(report.logs, datasets, report.unit)
 
 
 PLOTS = (
-    Plot("losses", "training", "a training log of at least three lines", lambda report: losses(report.logs)),
+    Plot("losses", "training", "a training log of at least three lines", lambda report: losses(report.logs, report.unit)),
     Plot("errors", "training", "at least three logged accuracies", _draw_errors),
 )

@@ -71,7 +71,7 @@ class ClassificationPresentation(Presentation):
     """``Presentation`` for classification."""
 
     columns = (
-        MetricColumn("video_top1", "Video@1", "Video@1 averages the softmax over a video's clips. Its CI is Wilson's."),
+        MetricColumn("video_top1", "Video@1", "Video@1 averages the softmax over all clips. Its CI is Wilson's."),
         MetricColumn("video_top5", "Video@5", top_k=5),
         MetricColumn("clip_top1", "Clip@1"),
         MetricColumn("mean_class_accuracy", "Mean class"),

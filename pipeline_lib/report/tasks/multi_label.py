@@ -42,10 +42,10 @@ class MultiLabelPresentation(Presentation):
     """``Presentation`` for multi-label classification."""
 
     columns = (
-        MetricColumn("map", "mAP", "mAP averages the sigmoid over a video's clips. Its CI is from a bootstrap."),
+        MetricColumn("map", "mAP", "mAP averages the sigmoid over all clips. Its CI is from a bootstrap."),
         MetricColumn("macro_f1", "Macro F1", "F1 counts a class as present above a probability of 0.5."),
         MetricColumn("micro_f1", "Micro F1"),
-        MetricColumn("hit_at_1", "Hit@1", "Hit@1 is how often the top class is one of a video's labels."),
+        MetricColumn("hit_at_1", "Hit@1", "Hit@1 is how often the top class is one of the labels."),
     )
     class_metric = "AP"
 

@@ -32,7 +32,7 @@ def test_groups_of_identical_videos_give_a_t_interval_over_groups(num_groups: in
     expected = stats.ttest_1samp(gains, 0).confidence_interval(0.95)
     # A plain bootstrap over six groups would be 30% narrower.
     assert (actual.low, actual.high) == pytest.approx(tuple(expected), rel=1e-9)
-    assert "groups" in actual.over
+    assert "groups" in actual.over()
 
 
 @pytest.mark.slow

@@ -249,7 +249,7 @@ def test_the_difference_is_that_of_the_means_over_all_runs() -> None:
     accuracies = [ClassificationMetrics(one).summary()["video_top1"] for one in runs]
     assert result.mean == pytest.approx(accuracies[0] - np.mean(accuracies[1:]))
     assert (result.num_first, result.num_second) == (1, 2)
-    assert "videos only" in result.over
+    assert "videos only" in result.over()
 
 
 def test_the_difference_over_splits_is_their_mean_with_an_interval_over_all_videos() -> None:
@@ -264,7 +264,7 @@ def test_the_difference_over_splits_is_their_mean_with_an_interval_over_all_vide
     # Independent splits halve the width of the interval.
     width = np.mean([one.high - one.low for one in actual])
     assert together.high - together.low == pytest.approx(width / 2, rel=0.1)
-    assert actual[0].over in together.over and "4 splits" in together.over
+    assert actual[0].over() in together.over() and "4 splits" in together.over()
     assert Difference.of_splits(actual[:1]) is actual[0]
 
 
