@@ -125,7 +125,7 @@ def describe_distillation(reruns: Reruns, dataset: str) -> str:
         f"{recipe.steps:,} steps of {recipe.global_batch_size} clips.",
         *_model_notes(baseline, plan.replicates(f"{PREFIX}{dataset}_teacher")[0]),
         *_describe_pretrained_input(plan, dataset),
-        " ".join([f"Split:  {videos} videos of {len(summary.classes)} classes{scope}.", *origin]),
+        " ".join([f"Split:  {videos} clips of {len(summary.classes)} classes{scope}.", *origin]),
         f"        {comparison}",
         describe_cost(reruns),
     ]

@@ -87,6 +87,10 @@ def model_commands(report: Report, result: Result, videos: Path | None = None) -
     manifest = read_table(report.layout.manifest(result.dataset), ["id", "path"]).to_pandas().set_index("id")
     example = manifest.reindex(PredictionsFile(replicate.predictions).ids[:1], columns=["path"]).dropna(axis=1)
     video = example["path"].item() if "path" in example else "VIDEO"
+    # Synthetic and downloaded videos can be in the output folder, whose absolute path may be that of the installation.
+    root = report.layout.root
+    if Path(video).is_relative_to(root.resolve()):
+        video = root / Path(video).relative_to(root.resolve())
     is_segment = report.datasets[result.dataset].has_segments
 
     roles = {experiment: role for role, experiment in report.spec.models.items()}

@@ -182,6 +182,8 @@ def _draw_errors(report: Report) -> list[RenderedPlot]:
 
 
 PLOTS = (
-    Plot("losses", "training", "a training log of at least three lines", lambda report: losses(report.logs, report.unit)),
+    Plot(
+        "losses", "training", "a training log of at least three lines", lambda report: losses(report.logs, report.unit)
+    ),
     Plot("errors", "training", "at least three logged accuracies", _draw_errors),
 )
