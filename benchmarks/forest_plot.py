@@ -53,7 +53,7 @@ def main() -> None:
     parser.add_argument("--media", type=Path, default=MEDIA, help="The folder of the eight datasets.")
     media = parser.parse_args().media.resolve()
 
-    rows = student.table_rows(media, "small")
+    rows = student.table_rows(media)
     students = {}
     for other in ("two_stream", "control"):
         students[f"student − {other}"] = {name: student.student_lead(rows[name], other) for name in (*DATASETS, "mean")}

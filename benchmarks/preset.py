@@ -1,11 +1,11 @@
 """Choose the network and the recipe of the preset `gpu` on training clips, and then test the choice once.
 
     python benchmarks/preset.py tune     # every setting, on held-out training clips
-    python benchmarks/preset.py test     # the chosen setting and its probe, on the test videos
+    python benchmarks/preset.py test     # the best settings, the teacher and D3D, on the test videos
     python benchmarks/preset.py report   # the tables of docs/results.md
 
 Each finished training is recorded in benchmarks/results/preset.json and skipped from then on, so the same commands
-resume. `--round 2` adds the settings that train more layers.
+resume. The whole protocol takes about three CPU hours.
 
 The protocol:
 
@@ -14,14 +14,16 @@ The protocol:
 - Choice. For each network, the best probe and the best fine-tuning are those with the highest mean top-1 accuracy.
   Between the networks, the accuracy of the student decides, because that is the model which users deploy. During
   tuning, the motion encoder stands in for both of the student's motion models.
-- Test. The student averages the fine-tuned network with the motion models that `student.py small` has recorded for the
-  same videos, and `encoders.py` has recorded the results of `fit`.
-  This script trains neither the flow teacher nor D3D.
+- Test. The student averages the fine-tuned network with the motion models that `student.py` has recorded for the same
+  videos, and `encoders.py` has recorded the results of `fit`. The workflow trains the preset's teacher, as it ships.
+  D3D is the chosen setting with the paper's loss, at λ = 1. Neither of the two is tuned. The other network is tested
+  too, for information: the test does not change the choice.
 - Goals. Averaged over the datasets, fine-tuning is 3 points above its probe, and the student at most 2 below `fit`.
 
 A CPU can afford this only with a shortcut: the frozen layers see one center clip of each video once, and the other
-layers train on those activations, without augmentation. The models, the freezing, the optimizer, the schedule and the
-loss are those of the trainer, and tests/unit/pipeline_lib/training/test_preset_benchmark.py compares the gradients.
+layers train on those activations, without augmentation. D3D likewise uses fixed logits, which are averaged over the
+teacher's views. The models, the freezing, the optimizer, the schedule and the losses are those of the trainer, and
+tests/unit/pipeline_lib/training/test_preset_benchmark.py compares the gradients.
 """
 
 import argparse
@@ -29,8 +31,10 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import cache
+from itertools import groupby
+from operator import attrgetter
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import av
 import cv2
@@ -42,10 +46,11 @@ from common import log, markdown_table, read_results, update_page
 from safetensors import safe_open
 from safetensors.torch import save
 from sklearn.model_selection import StratifiedGroupKFold
-from student import REPOSITORY, fold_table, paired_difference, read_record
+from student import REPOSITORY, fold_table, paired_difference, read_record, run_networks, stored_probabilities
 from torch import Tensor, nn
 
 from pipeline_lib.artifacts.atomic import write_bytes, write_json
+from pipeline_lib.artifacts.stage import read_sidecar
 from pipeline_lib.config.models import ModelConfig
 from pipeline_lib.config.training import Recipe, merged
 from pipeline_lib.metrics.intervals import Difference
@@ -56,13 +61,17 @@ from pipeline_lib.models.build import build_model, to_device
 from pipeline_lib.models.initialize import initialize
 from pipeline_lib.models.pretrained.importer import import_checkpoint
 from pipeline_lib.objectives.base import cross_entropy
+from pipeline_lib.objectives.distillation_loss import DistillationLoss
 from pipeline_lib.report.results import signed
+from pipeline_lib.tasks.classification.scores import ScoreFile
 from pipeline_lib.training.optimizers import build_optimizer, learning_rate, set_lr
 
 RESULTS = REPOSITORY / "benchmarks/results/preset.json"
 FIT_RESULTS = REPOSITORY / "benchmarks/results/encoders.json"
 DATASETS = ("grid_lips", "surveillance_fights", "jhmdb")
 COLUMNS = ("input", "CPU s", "lips", "fights", "JHMDB", "mean")
+TEACHER = "teacher"
+D3D = "d3d"
 LABEL_SMOOTHING = 0.1
 RECIPE = {
     "source": "benchmarks/preset.py",
@@ -105,7 +114,7 @@ class Setting:
     freeze_until: str
     lr: float
     head_lr_scale: float = 1.0
-    round: int = 1
+    epochs: int = 10
 
     @property
     def name(self) -> str:
@@ -122,6 +131,8 @@ class Setting:
         """Its recipe. A probe is so cheap that it trains three times as long."""
         changes = {
             "freeze_until": self.freeze_until,
+            "epochs": self.epochs,
+            "min_steps": 15 * self.epochs,
             "schedule": {"lr": self.lr},
             "optimizer": {"head_lr_scale": self.head_lr_scale},
         }
@@ -137,15 +148,19 @@ class Setting:
 
 ENCODER = Setting("encoder", "features", 0.03)
 SETTINGS = (
-    *(Setting("xclip", "features", lr) for lr in (3e-4, 1e-3, 3e-3, 1e-2)),
+    *(Setting("xclip", "features", lr) for lr in (1e-4, 3e-4, 1e-3, 3e-3, 1e-2)),
     # This trains X-CLIP's temporal transformer, which is the only part that knows the order of the frames.
+    Setting("xclip", "stage4", 3e-5, 10),
     Setting("xclip", "stage4", 3e-5, 100),
+    Setting("xclip", "stage4", 1e-4, 10),
     Setting("xclip", "stage4", 3e-4, 10),
-    *(Setting("i3d", "Mixed_5c", lr) for lr in (1e-3, 3e-3, 1e-2)),
+    *(Setting("i3d", "Mixed_5c", lr) for lr in (3e-4, 1e-3, 3e-3, 1e-2)),
     Setting("i3d", "Mixed_4f", 3e-4, 10),
-    Setting("i3d", "Mixed_4f", 1e-3, 3, round=2),
-    Setting("i3d", "Mixed_4d", 3e-4, 10, round=2),
-    Setting("xclip", "stage3", 3e-5, 100, round=2),
+    Setting("i3d", "Mixed_4f", 1e-3, 3),
+    Setting("i3d", "Mixed_4f", 3e-3, 1),
+    # These train more layers, and have half the schedule because each step costs much more.
+    Setting("i3d", "Mixed_4d", 3e-4, 10, epochs=5),
+    Setting("xclip", "stage3", 3e-5, 100, epochs=5),
 )
 
 
@@ -289,9 +304,17 @@ def shuffled_batches(num_videos: int, batch_size: int, num_steps: int) -> Iterat
 
 
 def train_and_predict(
-    folders: Folders, setting: Setting, train: pd.DataFrame, held_out: pd.DataFrame, classes: Sequence[str]
+    folders: Folders,
+    setting: Setting,
+    train: pd.DataFrame,
+    held_out: pd.DataFrame,
+    classes: Sequence[str],
+    teacher_logits: Tensor | None = None,
 ) -> tuple[np.ndarray, float]:
-    """Train a setting. Return its probabilities (held-out videos, classes), and the CPU seconds of its steps."""
+    """Train a setting. Return its probabilities (held-out videos, classes), and the CPU seconds of its steps.
+
+    With ``teacher_logits`` (training videos, classes), the loss is D3D's.
+    """
     inputs = folders.activations(setting.network, train["video"], setting.freeze_until)
     held_out_inputs = folders.activations(setting.network, held_out["video"], setting.freeze_until)
     labels = torch.tensor([classes.index(label) for label in train["label"]])
@@ -307,7 +330,11 @@ def train_and_predict(
     network.train()
     for step, rows in enumerate(shuffled_batches(len(train), recipe.global_batch_size, recipe.num_steps)):
         set_lr(optimizer, learning_rate(recipe.schedule, step, recipe.num_steps))
-        cross_entropy(classify(as_input(inputs[rows])), {"labels": labels[rows]}, LABEL_SMOOTHING).backward()
+        logits = classify(as_input(inputs[rows]))
+        loss = cross_entropy(logits, {"labels": labels[rows]}, LABEL_SMOOTHING)
+        if teacher_logits is not None:
+            loss = loss + DistillationLoss()(logits, teacher_logits[rows])
+        loss.backward()
         optimizer.step()
         optimizer.zero_grad()
     seconds = time.process_time() - start
@@ -351,31 +378,76 @@ def motion_probabilities(folders: Folders, dataset: str, stage: str) -> list[np.
     """Return the probabilities of the student's two motion models for the held-out videos of a stage."""
     train, held_out = split_videos(folders.media, dataset, stage)
     if stage == "test":
-        record = read_record("small", dataset, 1, held_out)
+        record = read_record(dataset, 1, held_out)
         return [record["two_phase"], record["encoder"]]
     probabilities, _ = train_and_predict(folders, ENCODER, train, held_out, classes_of(folders.media, dataset))
     return [probabilities, probabilities]
 
 
+def is_recorded(stage: str, name: str, dataset: str) -> bool:
+    """Return whether a training has finished."""
+    return dataset in read_results(RESULTS).get(stage, {}).get(name, {})
+
+
+def record(media: Path, stage: str, name: str, dataset: str, seconds: float, **models: np.ndarray) -> None:
+    """Record the cost of a training, and which held-out videos each of the given probabilities classify correctly."""
+    labels = split_videos(media, dataset, stage)[1]["label"]
+    classes = np.array(classes_of(media, dataset))
+    entry: dict[str, Any] = {"cpu_seconds": round(seconds, 1)}
+    for model, probabilities in models.items():
+        # The probabilities of a video that the workflow has rejected are NaN, which counts as a mistake.
+        is_correct = (labels == classes[probabilities.argmax(axis=1)]) & ~np.isnan(probabilities).any(axis=1)
+        entry[model] = "".join(str(int(flag)) for flag in is_correct)
+        log(f"{stage}, {name}, {dataset}: {model} {100 * is_correct.mean():.1f}")
+    write_json(RESULTS, merged(read_results(RESULTS), {stage: {name: {dataset: entry}}}))
+
+
 def measure(folders: Folders, stage: str, setting: Setting) -> None:
-    """Record which held-out videos a setting and its student classify correctly, unless that is recorded already."""
+    """Train a setting on each dataset, and record it together with its student."""
     for dataset in DATASETS:
-        if dataset in read_results(RESULTS).get(stage, {}).get(setting.name, {}):
+        if is_recorded(stage, setting.name, dataset):
             continue
 
         train, held_out = split_videos(folders.media, dataset, stage)
-        classes = classes_of(folders.media, dataset)
-        baseline, seconds = train_and_predict(folders, setting, train, held_out, classes)
+        baseline, seconds = train_and_predict(folders, setting, train, held_out, classes_of(folders.media, dataset))
         student = np.mean([baseline, *motion_probabilities(folders, dataset, stage)], axis=0)
+        record(folders.media, stage, setting.name, dataset, seconds, baseline=baseline, student=student)
 
-        record: dict[str, Any] = {"cpu_seconds": round(seconds, 1)}
-        for name, probabilities in (("baseline", baseline), ("student", student)):
-            # The probabilities of a video that the workflow has rejected are NaN, which counts as a mistake.
-            is_correct = held_out["label"] == np.array(classes)[probabilities.argmax(axis=1)]
-            is_correct &= ~np.isnan(probabilities).any(axis=1)
-            record[name] = "".join(str(int(flag)) for flag in is_correct)
-            log(f"{stage}, {setting.name}, {dataset}: {name} {100 * is_correct.mean():.1f}")
-        write_json(RESULTS, merged(read_results(RESULTS), {stage: {setting.name: {dataset: record}}}))
+
+def measure_teacher(folders: Folders, dataset: str) -> ScoreFile:
+    """Train the preset's teacher with the workflow, record it, and return its scores of the training videos."""
+    settings = {
+        "hardware": {"device": "cpu"},
+        "protocols": {"training_clips": {"num_clips": 1, "subset": "train"}},
+        "distillations": {"mine": {"preset": "gpu", "splits": [1], "protocols": ["one_clip", "training_clips"]}},
+    }
+    plan = run_networks(folders.media, dataset, ["teacher"], settings, folders.cache / "teacher" / dataset, "all")
+    (teacher,) = plan.replicates("distill_mine_teacher")
+
+    held_out = split_videos(folders.media, dataset, "test")[1]
+    probabilities = stored_probabilities(teacher, held_out, classes_of(folders.media, dataset))
+    seconds = read_sidecar(teacher.weights)["figures"]["cpu_seconds"]
+    record(folders.media, "test", TEACHER, dataset, seconds, baseline=probabilities)
+    return ScoreFile(teacher.scores("training_clips"))
+
+
+def measure_distillation(folders: Folders, setting: Setting) -> None:
+    """Train the teacher on each dataset, and then distill it into a setting with D3D."""
+    for dataset in DATASETS:
+        if is_recorded("test", f"{D3D} {setting.name}", dataset):
+            continue
+
+        train, held_out = split_videos(folders.media, dataset, "test")
+        classes = classes_of(folders.media, dataset)
+        scores = measure_teacher(folders, dataset)
+        assert list(scores.classes) == classes
+
+        # D3D cannot train on the videos that the workflow has rejected.
+        ids = train["path"].str.rpartition(".")[0]
+        is_usable = ids.isin(scores.ids)
+        logits = torch.tensor(np.stack([clips.logits.mean(axis=0) for clips in scores.clips(list(ids[is_usable]))]))
+        student, seconds = train_and_predict(folders, setting, train[is_usable], held_out, classes, logits.float())
+        record(folders.media, "test", f"{D3D} {setting.name}", dataset, seconds, baseline=student)
 
 
 Outcomes = dict[str, np.ndarray]
@@ -387,11 +459,16 @@ def as_array(flags: str) -> np.ndarray:
     return np.array(list(flags), int)
 
 
-def outcomes(stage: str, setting: Setting, model: str = "baseline") -> Outcomes | None:
-    """Return the outcomes of a setting's ``baseline`` or ``student``, or None unless all datasets are recorded."""
-    records = read_results(RESULTS).get(stage, {}).get(setting.name, {})
-    if records.keys() != set(DATASETS):
-        return None
+def records_of(stage: str, name: str) -> dict[str, Any]:
+    """Return the records of a training by dataset, and exit unless they are complete."""
+    if not all(is_recorded(stage, name, dataset) for dataset in DATASETS):
+        raise SystemExit(f"`{name}` has not been measured. Run `python benchmarks/preset.py {stage}` first.")
+    return read_results(RESULTS)[stage][name]
+
+
+def outcomes(stage: str, name: str, model: str = "baseline") -> Outcomes:
+    """Return the outcomes of a trained network, or with ``model="student"`` those of the student that contains it."""
+    records = records_of(stage, name)
     return {dataset: as_array(records[dataset][model]) for dataset in DATASETS}
 
 
@@ -400,27 +477,19 @@ def mean_accuracy(correct: Outcomes) -> float:
     return 100 * float(np.mean([flags.mean() for flags in correct.values()]))
 
 
-def best_settings(settings: Sequence[Setting], network: str) -> tuple[Setting, Setting]:
+def best_settings(network: str) -> tuple[Setting, Setting]:
     """Return a network's best probe and its best fine-tuning on the held-out training clips."""
-    accuracies = {}
-    for setting in settings:
-        if setting.network != network:
-            continue
-        correct = outcomes("tune", setting)
-        if correct is None:
-            raise SystemExit(f"`{setting.name}` has not been tuned. Run `python benchmarks/preset.py tune` first.")
-        accuracies[setting] = mean_accuracy(correct)
-
-    ranking = sorted(accuracies, key=accuracies.get, reverse=True)
+    settings = [setting for setting in SETTINGS if setting.network == network]
+    ranking = sorted(settings, key=lambda setting: mean_accuracy(outcomes("tune", setting.name)), reverse=True)
     probe = next(setting for setting in ranking if setting.is_probe)
     fine_tuning = next(setting for setting in ranking if not setting.is_probe)
     return probe, fine_tuning
 
 
-def choose(settings: Sequence[Setting]) -> tuple[Setting, Setting]:
-    """Return the best probe and fine-tuning of the network whose student is best on the held-out training clips."""
-    pairs = [best_settings(settings, network) for network in CANDIDATES]
-    return max(pairs, key=lambda pair: mean_accuracy(outcomes("tune", pair[1], "student")))
+def ranked_networks() -> list[tuple[Setting, Setting]]:
+    """Return each network's best probe and fine-tuning. The first has the best student on held-out training clips."""
+    pairs = [best_settings(network) for network in CANDIDATES]
+    return sorted(pairs, key=lambda pair: mean_accuracy(outcomes("tune", pair[1].name, "student")), reverse=True)
 
 
 # Report
@@ -450,82 +519,108 @@ def accuracy_cells(correct: Outcomes) -> list[str]:
     return [*(f"{100 * flags.mean():.1f}" for flags in correct.values()), f"{mean_accuracy(correct):.1f}"]
 
 
-def describe(stage: str, setting: Setting) -> list[str]:
-    """Format a setting, its input, and the CPU seconds of its training steps on all datasets."""
+def cpu_seconds(stage: str, name: str) -> str:
+    """Format the CPU time of a network's training steps on all datasets."""
+    return f"{sum(entry['cpu_seconds'] for entry in records_of(stage, name).values()):,.0f}"
+
+
+def input_size(setting: Setting) -> str:
+    """Format the number of frames and their size."""
     network = NETWORKS[setting.network]
-    trained = "probe" if setting.is_probe else f"frozen until `{setting.freeze_until}`"
-    seconds = sum(record["cpu_seconds"] for record in read_results(RESULTS)[stage][setting.name].values())
-    return [
-        f"{network.title}, {trained}, lr {setting.lr:g}",
-        f"{network.num_frames} × {network.side}²",
-        f"{seconds:.0f}",
-    ]
+    return f"{network.num_frames} × {network.side}²"
 
 
-def tuning_table(settings: Sequence[Setting]) -> str:
-    """Format the results of all settings on the held-out training clips, as far as they are recorded."""
+def tuning_table() -> str:
+    """Format the best setting for each network and number of frozen layers, on the held-out training clips."""
     rows = []
-    for setting in settings:
-        records = read_results(RESULTS)["tune"].get(setting.name)
-        if records is None:
-            continue
-        if outcomes("tune", setting):
-            student = mean_accuracy(outcomes("tune", setting, "student"))
-            cells = [*accuracy_cells(outcomes("tune", setting)), f"{student:.1f}"]
-        else:
-            # The datasets run in order, so the missing ones are the last.
-            recorded = [records[dataset]["baseline"] for dataset in DATASETS if dataset in records]
-            cells = [f"{100 * as_array(flags).mean():.1f}" for flags in recorded]
-            cells += ["–"] * (len(DATASETS) + 2 - len(cells))
-        rows.append([*describe("tune", setting), *cells])
+    for (network, endpoint), settings in groupby(SETTINGS, attrgetter("network", "freeze_until")):
+        setting = max(settings, key=lambda setting: mean_accuracy(outcomes("tune", setting.name)))
+        trained = "probe" if setting.is_probe else f"frozen until `{endpoint}`"
+        cells = [f"{NETWORKS[network].title}, {trained}", input_size(setting), cpu_seconds("tune", setting.name)]
+        student = mean_accuracy(outcomes("tune", setting.name, "student"))
+        rows.append([*cells, *accuracy_cells(outcomes("tune", setting.name)), f"{student:.1f}"])
     return markdown_table(["training clips", *COLUMNS, "its student"], rows)
 
 
-def final_table(media: Path, probe: Setting, fine_tuning: Setting) -> str:
-    """Format the results on the test videos, with the two differences that the goals are about."""
-    frozen = outcomes("test", probe)
-    baseline = outcomes("test", fine_tuning)
-    student = outcomes("test", fine_tuning, "student")
-    fit = fit_outcomes(media)
-
-    gain = f"{lead(media, baseline, frozen)} against the probe"
-    gap = f"{lead(media, student, fit)} against `fit`"
-    rows = [
-        [*describe("test", probe), *accuracy_cells(frozen), ""],
-        [*describe("test", fine_tuning), *accuracy_cells(baseline), gain],
-        ["its student", "", "", *accuracy_cells(student), gap],
-        ["`fit`", "its defaults", "", *accuracy_cells(fit), ""],
-    ]
-    return markdown_table(["test videos", *COLUMNS, "difference"], rows)
+def majority_outcomes(media: Path) -> Outcomes:
+    """Return the outcomes of always predicting the most frequent training class."""
+    correct = {}
+    for dataset in DATASETS:
+        train, test = split_videos(media, dataset, "test")
+        correct[dataset] = (test["label"] == train["label"].mode()[0]).to_numpy(int)
+    return correct
 
 
-def report(media: Path, settings: Sequence[Setting]) -> None:
-    """Update the tables in docs/results.md. The test's table is left out until its records are complete."""
-    tables = [tuning_table(settings)]
-    if all(outcomes("tune", setting) for setting in settings):
-        chosen = choose(settings)
-        if all(outcomes("test", setting) for setting in chosen):
-            tables.append(final_table(media, *chosen))
-    update_page("results.md", "benchmarks/preset.py", "\n\n".join(tables))
+class Row(NamedTuple):
+    """A model in the table of the test, and the name of the row that it is compared with."""
+
+    correct: Outcomes
+    input: str = ""
+    seconds: str = ""
+    compared_with: str = ""
+
+
+def trained_row(name: str, input: str, compared_with: str = "") -> Row:
+    """Return the row of a recorded training."""
+    return Row(outcomes("test", name), input, cpu_seconds("test", name), compared_with)
+
+
+def motion_seconds(media: Path) -> float:
+    """Return the CPU time that the student's two motion models took to train on all datasets."""
+    seconds = 0.0
+    for dataset in DATASETS:
+        motion = read_record(dataset, 1, split_videos(media, dataset, "test")[1])
+        seconds += sum(motion[f"{role}_seconds"] for role in ("teacher", "stem", "two_phase", "encoder"))
+    return seconds
+
+
+def final_table(media: Path) -> str:
+    """Format the results on the test videos, with the differences that the goals are about, and D3D's."""
+    rows = {"majority": Row(majority_outcomes(media))}
+    rows["`fit`"] = Row(fit_outcomes(media), "8 × 224², 64 × 128 × 96")
+    rows["teacher"] = trained_row(TEACHER, "8 × 48² of flow")
+    for rank, (probe, fine_tuning) in enumerate(ranked_networks()):
+        title = NETWORKS[probe.network].title
+        size = input_size(probe)
+        rows[f"{title} probe"] = trained_row(probe.name, size)
+        rows[f"{title} baseline"] = trained_row(fine_tuning.name, size, f"{title} probe")
+        if rank == 0:
+            rows[f"{title} D3D"] = trained_row(f"{D3D} {fine_tuning.name}", size, f"{title} baseline")
+        student = outcomes("test", fine_tuning.name, "student")
+        rows[f"{title} student"] = Row(student, "+ 8 × 48², 32 × 96²", f"+ {motion_seconds(media):,.0f}", "`fit`")
+
+    cells = []
+    for name, row in rows.items():
+        difference = ""
+        if row.compared_with:
+            interval = lead(media, row.correct, rows[row.compared_with].correct)
+            difference = f"{interval} vs. {row.compared_with.split()[-1]}"
+        cells.append([name, row.input, row.seconds, *accuracy_cells(row.correct), difference])
+    return markdown_table(["test videos", *COLUMNS, "difference"], cells)
 
 
 def main() -> None:
     """Run one step of the protocol."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("command", choices=["tune", "test", "report"])
-    parser.add_argument("--round", type=int, choices=[1, 2], default=1, help="The last round of settings to include.")
     parser.add_argument("--media", type=Path, default=MEDIA, help="The folder of the datasets.")
     parser.add_argument("--i3d", type=Path, default=MEDIA.parent / "weights/i3d_rgb_scratch", help="I3D's checkpoint.")
-    parser.add_argument("--output", type=Path, default=Path("output/preset"), help="The folder for the activations.")
+    parser.add_argument("--output", type=Path, default=Path("output/preset"), help="The folder for the caches.")
     arguments = parser.parse_args()
 
-    folders = Folders(arguments.media.resolve(), arguments.i3d, arguments.output)
-    settings = [setting for setting in SETTINGS if setting.round <= arguments.round]
-    if arguments.command == "report":
-        report(folders.media, settings)
-        return
-    for setting in settings if arguments.command == "tune" else choose(settings):
-        measure(folders, arguments.command, setting)
+    folders = Folders(arguments.media.resolve(), arguments.i3d, arguments.output.resolve())
+    if arguments.command == "tune":
+        for setting in SETTINGS:
+            measure(folders, "tune", setting)
+    elif arguments.command == "test":
+        for rank, (probe, fine_tuning) in enumerate(ranked_networks()):
+            measure(folders, "test", probe)
+            measure(folders, "test", fine_tuning)
+            if rank == 0:
+                measure_distillation(folders, fine_tuning)
+    else:
+        update_page("results.md", "benchmarks/preset.py test", final_table(folders.media))
+        update_page("results.md", "benchmarks/preset.py tune", tuning_table())
 
 
 if __name__ == "__main__":

@@ -1,9 +1,7 @@
 """Compare the default student of `flowdistill distill` with its control and with two streams, on eight datasets.
 
     python benchmarks/student.py power    # the expected width of the intervals, from the folds alone
-    python benchmarks/student.py small    # the preset `small`, about 6 CPU hours
-    python benchmarks/student.py xclip    # a linear head on X-CLIP as the baseline, about 1 CPU hour
-    python benchmarks/student.py resnet   # the preset `gpu`, shrunk as in student_resnet.yaml, about 2 CPU hours
+    python benchmarks/student.py run      # the preset `small`, about 6 CPU hours
     python benchmarks/student.py report   # the tables of docs/results.md
 
 docs/results.md states the protocol. The test probabilities of each finished fold are recorded in benchmarks/results,
@@ -20,7 +18,7 @@ from typing import Any
 
 import numpy as np
 import pandas as pd
-from accuracy import DATASETS, FLOWDISTILL, MEDIA, listings, reference_features, reference_probabilities
+from accuracy import DATASETS, FLOWDISTILL, MEDIA, listings
 from common import log, markdown_table, update_page
 from scipy.special import ndtri
 
@@ -29,7 +27,7 @@ from pipeline_lib.artifacts.checksums import digest
 from pipeline_lib.artifacts.stage import read_sidecar
 from pipeline_lib.config.distillations import ENSEMBLES, experiment_name
 from pipeline_lib.metrics.intervals import Difference, ResampledGroups, difference_of_videos
-from pipeline_lib.orchestration.plan import load_plan
+from pipeline_lib.orchestration.plan import Plan, load_plan
 from pipeline_lib.planning.replicate import Replicate
 from pipeline_lib.report.results import signed
 from pipeline_lib.tasks.classification.predictions import SOFTMAX
@@ -42,11 +40,7 @@ TUNED = ("jhmdb", "rodents", "grid_lips")
 UNTUNED = tuple(dataset for dataset in DATASETS if dataset not in TUNED)
 MIRRORED_CLASSES = ("egogestar", "tennis_strokes")
 """The datasets in which a flip turns one class into another, such as a forehand into a backhand."""
-RESNET_DATASETS = ("jhmdb", "arid_dark")
-TRAININGS = {
-    "small": ("baseline", "teacher", "stem", "two_phase", "encoder", "undistilled", "untrained_encoder"),
-    "resnet": ("baseline", "teacher"),
-}
+TRAININGS = ("baseline", "teacher", "stem", "two_phase", "encoder", "undistilled", "untrained_encoder")
 Record = dict[str, Any]
 
 
@@ -66,16 +60,14 @@ def held_out_videos(table: pd.DataFrame) -> Iterator[tuple[int, pd.DataFrame]]:
         yield number, table[table[column] == "validation"]
 
 
-def protocol_folds(media: Path, run: str, dataset: str) -> list[tuple[int, pd.DataFrame]]:
-    """Return the number and the test videos of each fold that a run covers."""
-    if run == "resnet" and dataset not in RESNET_DATASETS:
-        return []
+def protocol_folds(media: Path, dataset: str) -> list[tuple[int, pd.DataFrame]]:
+    """Return the number and the test videos of each fold that the protocol covers."""
     folds = list(held_out_videos(fold_table(media, dataset)))
-    return folds[:1] if run == "resnet" or dataset in TUNED else folds
+    return folds[:1] if dataset in TUNED else folds
 
 
-def record_path(run: str, dataset: str, fold: int) -> Path:
-    return RESULTS / f"{run}_{dataset}_{fold}.npz"
+def record_path(dataset: str, fold: int) -> Path:
+    return RESULTS / f"small_{dataset}_{fold}.npz"
 
 
 # Running
@@ -92,66 +84,67 @@ def stored_probabilities(replicate: Replicate, videos: pd.DataFrame, classes: Se
     return table.reindex(columns=classes, fill_value=0.0).reindex(ids).to_numpy(np.float16)
 
 
-def train_fold(media: Path, run: str, dataset: str, fold: int, folder: Path, cores: str) -> Record:
-    """Train the networks of ``distill_mine`` on one fold, and return their test probabilities and CPU times."""
+def run_networks(media: Path, dataset: str, roles: Sequence[str], settings: Record, folder: Path, cores: str) -> Plan:
+    """Train and evaluate some networks of ``distill_mine`` with the workflow, and return its plan.
+
+    Args:
+        media: The folder of the datasets.
+        dataset: The dataset that becomes ``mine``.
+        roles: The networks, such as ``teacher``.
+        settings: Further sections of the configuration, including ``distillations``.
+        folder: The folder for the run.
+        cores: The number of cores for the workflow.
+    """
     table = fold_table(media, dataset)
-    folds = dict(held_out_videos(table))
     write_bytes(folder / "clips.csv", table.to_csv(index=False).encode())
     dataset_config = {
         "format": "table",
         "annotations": {"all": str(folder / "clips.csv")},
         "videos": [str(media / dataset)],
-        "num_splits": len(folds),
+        "num_splits": len(dict(held_out_videos(table))),
         "num_shards": 1,
         "horizontal_flip": "forbidden" if dataset in MIRRORED_CLASSES else "auto",
     }
-    experiments = {role: experiment_name("mine", role) for role in TRAININGS[run]}
+    experiments = [experiment_name("mine", role) for role in roles]
     config = {
         "output": str(folder / "output"),
         "datasets": {"mine": dataset_config},
-        "distillations": {"mine": {"preset": "small", "controls": True, "splits": [fold]}},
-        "targets": {"networks": {"description": "The networks", "experiments": list(experiments.values())}},
+        "targets": {"networks": {"description": "The networks", "experiments": experiments}},
     }
-    write_json(folder / "fold.yaml", config)
+    path = folder / "fold.yaml"
+    write_json(path, config | settings)
 
-    files = [folder / "fold.yaml"]
-    if run == "resnet":
-        files.append(REPOSITORY / "benchmarks/student_resnet.yaml")
-    command = [*FLOWDISTILL, "run", "networks/evaluation", "--configfile", *files, "--cores", cores]
+    command = [*FLOWDISTILL, "run", "networks/evaluation", "--configfile", path, "--cores", cores]
     subprocess.run(command, cwd=folder, check=True, stdout=sys.stderr)
+    return load_plan(REPOSITORY, [path], requested=["networks"])
 
-    plan = load_plan(REPOSITORY, files, requested=["networks"])
+
+def train_fold(media: Path, dataset: str, fold: int, folder: Path, cores: str) -> Record:
+    """Train the networks of ``distill_mine`` on one fold, and return their test probabilities and CPU times."""
+    settings = {"distillations": {"mine": {"preset": "small", "controls": True, "splits": [fold]}}}
+    plan = run_networks(media, dataset, TRAININGS, settings, folder, cores)
+
+    table = fold_table(media, dataset)
+    videos = dict(held_out_videos(table))[fold]
     record = {}
-    for role, experiment in experiments.items():
-        replicate = plan.replicates(experiment)[0]
+    for role in TRAININGS:
+        replicate = plan.replicates(experiment_name("mine", role))[0]
         record[f"{role}_seconds"] = read_sidecar(replicate.weights)["figures"]["cpu_seconds"]
         if replicate.entry.protocols:
-            record[role] = stored_probabilities(replicate, folds[fold], sorted(set(table["label"])))
+            record[role] = stored_probabilities(replicate, videos, sorted(set(table["label"])))
     return record
 
 
-def xclip_fold(media: Path, dataset: str, fold: int, folder: Path) -> Record:
-    """Fit a linear head on X-CLIP, and return its test probabilities as the baseline."""
-    listing = listings(media, dataset)[fold - 1].sort_values("path")
-    folder.mkdir(parents=True, exist_ok=True)
-    features, _ = reference_features(listing["path"].tolist(), folder / "features.npz")
-    probabilities = reference_probabilities(listing, features)
-    return {"baseline": probabilities.reindex(columns=sorted(set(listing["label"])), fill_value=0).to_numpy(np.float16)}
-
-
-def run_folds(media: Path, run: str, dataset: str, folder: Path, cores: str) -> None:
+def run_folds(media: Path, dataset: str, folder: Path, cores: str) -> None:
     """Run the folds of a dataset that have no record yet. They share their frames, flow and features."""
     commit = subprocess.check_output(["git", "describe", "--always", "--dirty"], cwd=REPOSITORY, text=True).strip()
-    for fold, videos in protocol_folds(media, run, dataset):
-        path = record_path(run, dataset, fold)
+    for fold, videos in protocol_folds(media, dataset):
+        path = record_path(dataset, fold)
         if path.is_file():
             continue
 
         log(f"Running {path.stem}")
-        if run == "xclip":
-            record = xclip_fold(media, dataset, fold, folder)
-        else:
-            record = train_fold(media, run, dataset, fold, folder, cores)
+        record = train_fold(media, dataset, fold, folder, cores)
         buffer = io.BytesIO()
         np.savez_compressed(buffer, commit=commit, videos=digest(videos["path"].tolist()), **record)
         write_bytes(path, buffer.getvalue())
@@ -185,7 +178,7 @@ def power(media: Path, names: Sequence[str], disagreement: float, correlation: f
     generator = np.random.default_rng(0)
     datasets = []
     for name in names:
-        videos = pd.concat([videos for _, videos in protocol_folds(media, "small", name)])
+        videos = pd.concat([videos for _, videos in protocol_folds(media, name)])
         datasets.append(name + "/" + videos["group"].astype(str))
 
     probabilities = [disagreement / 2, 1 - disagreement, disagreement / 2]
@@ -208,24 +201,23 @@ def power(media: Path, names: Sequence[str], disagreement: float, correlation: f
     print(f"Expected interval: ±{half_width:.1f} points. Smallest gain with 80% power: {detectable:.1f} points.")
 
 
-def read_record(run: str, dataset: str, fold: int, videos: pd.DataFrame) -> Record:
-    path = record_path(run, dataset, fold)
+def read_record(dataset: str, fold: int, videos: pd.DataFrame) -> Record:
+    path = record_path(dataset, fold)
     if not path.is_file():
-        sys.exit(f"{path} is missing. Run `python benchmarks/student.py {run}` to complete the experiment.")
+        sys.exit(f"{path} is missing. Run `python benchmarks/student.py run` to complete the experiment.")
     record = dict(np.load(path))
     if record["videos"] != digest(videos["path"].tolist()):
         sys.exit(f"{path} was recorded with other videos than those of {dataset}.")
     return record
 
 
-def outcomes_of(media: Path, run: str, dataset: str) -> pd.DataFrame:
-    """Return the test videos of a run, with a Boolean column for each model that says whether it is correct."""
+def outcomes_of(media: Path, dataset: str) -> pd.DataFrame:
+    """Return the test videos of a dataset, with a Boolean column for each model that says whether it is correct."""
     table = fold_table(media, dataset)
     classes = np.array(sorted(set(table["label"])))
     folds = []
-    for fold, videos in protocol_folds(media, run, dataset):
-        # The student's motion models are the same for every baseline.
-        record = read_record("small", dataset, fold, videos) | read_record(run, dataset, fold, videos)
+    for fold, videos in protocol_folds(media, dataset):
+        record = read_record(dataset, fold, videos)
         models = {name: values.astype(np.float64) for name, values in record.items() if values.ndim == 2}
         for name, members in ENSEMBLES.items():
             models[name] = np.mean([models[member] for member in members], axis=0)
@@ -247,13 +239,11 @@ def student_lead(datasets: Sequence[pd.DataFrame], other: str) -> Difference:
     return Difference.of_splits(differences)
 
 
-def table_rows(media: Path, run: str) -> dict[str, list[pd.DataFrame]]:
-    """Map the label of each row of a run's table to the outcomes that it averages."""
-    datasets = RESNET_DATASETS if run == "resnet" else (*UNTUNED, *TUNED)
-    outcomes = {dataset: outcomes_of(media, run, dataset) for dataset in datasets}
+def table_rows(media: Path) -> dict[str, list[pd.DataFrame]]:
+    """Map the label of each row of the tables to the outcomes that it averages."""
+    outcomes = {dataset: outcomes_of(media, dataset) for dataset in (*UNTUNED, *TUNED)}
     rows = {dataset: [videos] for dataset, videos in outcomes.items()}
-    if run != "resnet":
-        rows["mean of the first five"] = [outcomes[dataset] for dataset in UNTUNED]
+    rows["mean of the first five"] = [outcomes[dataset] for dataset in UNTUNED]
     return rows | {"mean": list(outcomes.values())}
 
 
@@ -277,17 +267,16 @@ def results_tables(rows: Mapping[str, Sequence[pd.DataFrame]]) -> str:
 
 def report(media: Path) -> None:
     """Update the tables in docs/results.md, and print the CPU time of the trainings."""
-    for run in ("small", "xclip", "resnet"):
-        update_page("results.md", f"benchmarks/student.py {run}", results_tables(table_rows(media, run)))
-        for role in TRAININGS.get(run, ()):
-            seconds = sum(np.load(path)[f"{role}_seconds"] for path in RESULTS.glob(f"{run}_*.npz"))
-            log(f"{run}, {role}: {seconds / 60:.0f} CPU minutes")
+    update_page("results.md", "benchmarks/student.py", results_tables(table_rows(media)))
+    for role in TRAININGS:
+        seconds = sum(np.load(path)[f"{role}_seconds"] for path in RESULTS.glob("*.npz"))
+        log(f"{role}: {seconds / 60:.0f} CPU minutes")
 
 
 def main() -> None:
     """Run one step of the protocol."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("command", choices=["power", "small", "xclip", "resnet", "report"])
+    parser.add_argument("command", choices=["power", "run", "report"])
     parser.add_argument("--datasets", nargs="+", choices=DATASETS, default=DATASETS, help="The datasets to run.")
     parser.add_argument("--media", type=Path, default=MEDIA, help="The folder of the eight datasets.")
     parser.add_argument("--output", type=Path, default=Path("output/student"), help="The folder for the runs.")
@@ -303,8 +292,7 @@ def main() -> None:
         report(media)
     else:
         for dataset in arguments.datasets:
-            folder = arguments.output.resolve() / arguments.command / dataset
-            run_folds(media, arguments.command, dataset, folder, arguments.cores)
+            run_folds(media, dataset, arguments.output.resolve() / dataset, arguments.cores)
 
 
 if __name__ == "__main__":
