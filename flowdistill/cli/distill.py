@@ -37,8 +37,8 @@ def distill(
         Path | None, Option(metavar="FOLDER", help="The folder of a table's videos.", show_default="the table's")
     ] = None,
     preset: Annotated[
-        Literal["gpu", "small"] | None,
-        Option(help="Fine-tune pretrained networks, or train small ones.", show_default="gpu if there is one"),
+        Literal["gpu", "finetune", "small"] | None,
+        Option(help="Fine-tune X-CLIP or another network, or train small ones.", show_default="gpu if there is one"),
     ] = None,
     model: Annotated[
         str | None, Option(help="The network of both streams, from `list models`.", show_default="the preset's")
@@ -246,8 +246,10 @@ def _check_checkpoint(plan: "Plan") -> None:
         try:
             convert_file(start.file, baseline.named_model)
         except UserError:
-            presets = plan.configuration.distill_presets
-            options = {preset.model.name: f"--preset {name}" for name, preset in presets.items()}
+            options = {}
+            for name, preset in plan.configuration.distill_presets.items():
+                if preset.other_models is None:
+                    options[preset.model.name] = f"--preset {name}"
             model = find_published_model(tensors)
             if model is not None and model != baseline.named_model.name:
                 remedy = f"It fits {model}, so use {options.get(model, f'--model {model}')}."

@@ -48,6 +48,10 @@ class DistillPreset(Section):
     final_note: str = ""
     """A note that `flowdistill distill` prints after its results."""
     model: ModelConfig
+    """The network of both streams. If it takes only RGB, the teacher is that of the preset ``small``."""
+    other_models: str | None = None
+    """The preset that replaces this one if you choose another network or other weights, which its recipe would not
+    suit."""
     pretrained: bool
     """Start from the model's published video weights or, if it has none, from ImageNet weights."""
     frame_format: str
@@ -70,7 +74,8 @@ class DistillConfig(Section):
 
     preset: str = AUTO
     """A key of ``distill_presets``. ``auto`` chooses ``gpu`` if the jobs have a GPU and ``small`` otherwise, unless
-    ``model`` suits only one of them. The output folder remembers that choice."""
+    ``model`` suits only one of them. The output folder remembers that choice. With another ``model`` or ``init_from``,
+    ``gpu`` gives way to ``finetune``."""
     model: ModelConfig | None = None
     """The network of both streams. If it takes only RGB, the teacher keeps the preset's."""
     init_from: str | None = None

@@ -260,6 +260,14 @@ class _Template:
 
     @cached_property
     def preset_name(self) -> str:
+        """The preset that is used, which is the chosen one unless that has another for the user's model or weights."""
+        name = self._chosen_preset()
+        preset = self._preset(name)
+        model = self.settings.model
+        is_other_model = self.settings.init_from is not None if model is None else model != preset.model
+        return preset.other_models if preset.other_models and is_other_model else name
+
+    def _chosen_preset(self) -> str:
         settings = self.settings
         values = self.sources.values
         if settings.preset != AUTO:
@@ -274,10 +282,12 @@ class _Template:
         has_gpu = device == "cuda" or (device == AUTO and (self.on_gpu_cluster or usable_gpus()))
         return self.sources.chosen_presets.setdefault(self.dataset, GPU if has_gpu else SMALL)
 
+    def _preset(self, name: str) -> DistillPreset:
+        return self._parsed(DistillPreset, self._lookup("distill_presets", name, "preset"), "distill_presets", name)
+
     @cached_property
     def preset(self) -> DistillPreset:
-        values = self._lookup("distill_presets", self.preset_name, "preset")
-        return self._parsed(DistillPreset, values, "distill_presets", self.preset_name)
+        return self._preset(self.preset_name)
 
     @property
     def model(self) -> ModelConfig:
@@ -365,10 +375,10 @@ class _Template:
         frame_offset = flatten({"motion": motion}).get("motion.frame_offset", 1)
 
         # The student has to see the frames from which the teacher's flow is computed.
-        changes: dict[str, Any]
+        changes: dict[str, Any] = {}
         if self.model.parsed_options.takes_pairs:
             changes = {"spacing": "segments", "frame_offset": frame_offset}
-        else:
+        elif sampling.frame_offset or sampling.spacing == "stride":
             num_frames = sampling.num_frames * (2 if sampling.frame_offset else 1)
             changes = {"spacing": "stride", "frame_offset": None, "stride": frame_offset, "num_frames": num_frames}
         if self.record is not None and self.record.sampling is not None:
@@ -457,7 +467,21 @@ class _Template:
             "protocols": self.protocols,
         }
 
+    def _small(self, overrides: Mapping[str, Any] | None = None, **changes: Any) -> "_Template":
+        """Return the template of the preset ``small`` for the same data, with changes to its recipe and settings."""
+        settings: dict[str, Any] = dict.fromkeys(("model", "init_from", "frame_format", "motion"))
+        settings["preset"] = SMALL
+        settings["overrides"] = merged(merged(self.data_overrides, self.settings.motion_overrides), overrides or {})
+        settings["protocols"] = self.validation_protocols
+        return replace(self, changes=settings | changes)
+
     def _teacher(self) -> dict[str, Any]:
+        if not self.teacher_model.parsed_options.takes_flow:
+            # D3D gives the teacher the flow of its student's frames, so the teacher has to be trained on those.
+            clips = {"sampling": {"num_frames": self.recipe.sampling.num_frames}}
+            small = self._small(clips, frame_format=self.frame_format, motion=self.motion)
+            return small._teacher() | {"views": small.preset.protocols[0]}
+
         teacher = self._training("train_teacher", self.preset.teacher, self.teacher_model)
         teacher["init_from"] = self.teacher_weights
         return teacher | {"description": "Flow teacher", "modality": "flow", "motion": self.motion}
@@ -490,11 +514,7 @@ class _Template:
             experiments = self._motion_experiments("teacher") | self._encoder_experiments()
         else:
             # Two-phase distillation has failed on a pretrained ResNet, so it is used only where it is known to work.
-            changes: dict[str, Any] = dict.fromkeys(("model", "init_from", "frame_format", "motion"))
-            changes["preset"] = SMALL
-            changes["overrides"] = merged(self.data_overrides, settings.motion_overrides)
-            changes["protocols"] = self.validation_protocols
-            small = replace(self, changes=changes)
+            small = self._small()
             experiments = {"motion_teacher": small._teacher()} | small._motion_experiments("motion_teacher")
             for experiment in experiments.values():
                 experiment["views"] = small.preset.protocols[0]

@@ -39,7 +39,7 @@ SECONDS = 0.8
 FRAMES = 12
 # With this preset, the student's members differ in their frame formats and in how they sample frames.
 DISTILLATION = {
-    "preset": "gpu",
+    "preset": "finetune",
     "model": {"name": "s3dg_slim", "options": {"depth_multiplier": 0.0625, "min_depth": 4}},
     "init_from": "random",
     "overrides": {

@@ -11,6 +11,7 @@ import pytest
 from ffmpeg_command import ffmpeg
 from model_card import run_script
 from scipy.special import expit, softmax
+from tiny_backbones import SIDE, tiny_backbone
 
 from flowdistill import ClipDataset, load_model
 from flowdistill.inference import requirements
@@ -24,7 +25,16 @@ FORMATS = [(128, 72, 25, 2), (72, 128, 59.94, 0.6), (160, 136, 12, 1.5), (64, 64
 SETTINGS = {
     "small": {"overrides": {"steps": 60}},
     # These are the preset's frames and clips, with a network that is narrow enough for a CPU.
+    # The test replaces X-CLIP by a tiny one, which takes four small frames.
     "gpu": {
+        "overrides": {
+            "steps": 12,
+            "schedule": {"warmup_steps": 1, "lr": 0.01},
+            "sampling": {"num_frames": 4, "crop": SIDE, "short_side": [SIDE, SIDE + 4]},
+        },
+        "motion_overrides": {"steps": 60},
+    },
+    "finetune": {
         "model": {"name": "r2plus1d_18", "options": {"width": 4}},
         "init_from": "random",
         "overrides": {
@@ -66,7 +76,9 @@ def make_videos(folder: Path, multi_label: bool) -> None:
 
 
 def distill(folder: Path, settings: dict) -> None:
+    backbone = tiny_backbone("xclip", folder / "xclip", depth=4)
     options = [f"--set=distillations.mine.{key}={value}" for key, value in settings.items()]
+    options.append(f"--set=distill_presets.gpu.model.options.backbone={backbone}")
     command = ["distill", "clips.csv", "-o", "run", "--set=datasets.mine.num_shards=1", *options, "--cores", "1"]
     done = subprocess.run([sys.executable, "-m", "flowdistill", *command], cwd=folder, capture_output=True, text=True)
     assert done.returncode == 0, done.stdout[-3000:] + done.stderr[-3000:]
@@ -74,7 +86,8 @@ def distill(folder: Path, settings: dict) -> None:
 
 @pytest.mark.timeout(1800)
 @pytest.mark.parametrize(
-    ("preset", "protocol", "multi_label"), [("small", "twelve_views", False), ("gpu", "ten_clips", True)]
+    ("preset", "protocol", "multi_label"),
+    [("small", "twelve_views", False), ("gpu", "one_clip", False), ("finetune", "ten_clips", True)],
 )
 def test_deployed_models_reproduce_their_evaluation(preset, protocol, multi_label, bare_python, tmp_path) -> None:
     make_videos(tmp_path, multi_label)
@@ -109,9 +122,8 @@ def test_deployed_models_reproduce_their_evaluation(preset, protocol, multi_labe
         np.testing.assert_allclose(
             probabilities(teacher.model(views).numpy()), evaluated("teacher", protocol)[0], atol=1e-4
         )
-    assert (
-        ClipDataset.from_model(teacher)[0]["rgb"].shape == {"small": (3, 8, 48, 48), "gpu": (3, 16, 112, 112)}[preset]
-    )
+    shapes = {"small": (3, 8, 48, 48), "gpu": (3, 8, 48, 48), "finetune": (3, 16, 112, 112)}
+    assert ClipDataset.from_model(teacher)[0]["rgb"].shape == shapes[preset]
 
     if preset == "small" and not multi_label:
         weights = {path: path.stat().st_mtime_ns for path in layout.root.glob("experiments/*/*/*.safetensors")}

@@ -67,11 +67,17 @@ def python(tmp_path_factory: pytest.TempPathFactory):
 
 
 @pytest.mark.parametrize(
-    ("major", "gib", "precision"),
-    [(7, 15, "float16"), (7, 8, "float16"), (8, 12, "bfloat16")],
-    ids=["T4", "RTX2070", "RTX3060"],
+    ("preset", "major", "gib", "precision"),
+    [
+        pytest.param("gpu", 7, 8, "float16", id="gpu-RTX2070"),
+        pytest.param("finetune", 7, 15, "float16", id="finetune-T4"),
+        pytest.param("finetune", 7, 8, "float16", id="finetune-RTX2070"),
+        pytest.param("finetune", 8, 12, "bfloat16", id="finetune-RTX3060"),
+    ],
 )
-def test_the_gpu_preset_fits_on_a_small_gpu(major: int, gib: int, precision: str, folder: Path, python: Path) -> None:
+def test_the_presets_fit_on_a_small_gpu(
+    preset: str, major: int, gib: int, precision: str, folder: Path, python: Path
+) -> None:
     variables = os.environ | environment(values=False)
     # Leave 1 GiB for the CUDA context and the desktop.
     variables |= {"SIMULATED_GPU_MAJOR": str(major), "SIMULATED_GPU_MIB": str(1024 * (gib - 1))}
@@ -79,13 +85,17 @@ def test_the_gpu_preset_fits_on_a_small_gpu(major: int, gib: int, precision: str
     # `trial=true` would also shrink the batches.
     settings = ["--set", "distillations.mine.overrides.steps=2", "--set", "datasets.mine.num_shards=1"]
     settings += ["--set", "distillations.mine.motion_overrides.steps=3", "--set", "recipes.motion_fisher.min_steps=0"]
-    command = [python, "-m", "flowdistill", "distill", "clips", "-o", "run", "--init-from", "random", *settings]
+    if preset == "finetune":
+        settings += ["--init-from", "random"]
+    command = [python, "-m", "flowdistill", "distill", "clips", "-o", "run", *settings]
     done = subprocess.run(command, cwd=folder, env=variables, capture_output=True, text=True, check=False)
     text = done.stdout + done.stderr
     assert done.returncode == 0 and "Simulated GPU" in text and "UserWarning" not in text, text
+    assert f"Preset: {preset}" in text
     assert "`flowdistill fit`" in done.stdout.rpartition("Report:")[2]
 
     output = folder / "run/output"
     assert (output / "report/distill_mine.html").is_file()
     (log,) = (path.read_text() for path in output.glob("logs/train/distill_mine_d3d*/*/*.log"))
-    assert f"training in {precision}" in log and "global batch 32 = 16 clips" in log
+    batch_size = {"gpu": 16, "finetune": 32}[preset]
+    assert f"training in {precision}" in log and f"global batch {batch_size} = 16 clips" in log

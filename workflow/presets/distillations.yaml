@@ -2,17 +2,29 @@
 # The defaults of the targets distill_NAME (docs/distill.md). The two phases together are as long as the baseline.
 distill_presets:
   gpu:
-    description: pretrained networks and TV-L1 flow, for a GPU
+    description: pretrained X-CLIP and DIS flow, for a GPU
     # The figures are from docs/results.md.
-    final_note: >-
+    final_note: &compare_with_fit >-
       Compare the student with `flowdistill fit`, which needs no GPU. On eight small datasets, `fit` had 79.7% top-1,
       and a student with a pretrained baseline had 73.2%.
+    model: {name: hub}
+    other_models: finetune
+    pretrained: true
+    frame_format: distill_gpu_256
+    large_frame_format: distill_gpu_256
+    motion: dis_compressed
+    recipe: distill_gpu
+    objective: {label_smoothing: 0.1}
+    protocols: [one_clip]
+  finetune:
+    description: a pretrained network for both streams and TV-L1 flow, for a GPU
+    final_note: *compare_with_fit
     model: {name: torchvision/r2plus1d_18}
     pretrained: true
     frame_format: distill_gpu
     large_frame_format: distill_gpu_256
     motion: tvl1_compressed
-    recipe: distill_gpu
+    recipe: distill_finetune
     objective: {label_smoothing: 0.1}
     protocols: [ten_clips]
   small:

@@ -41,9 +41,12 @@ def shipped_trainings(repository: Path, packed: PackedSet) -> Iterator[TrainingS
     table = packed.root / "videos.csv"
     table.write_text("path,label\n1.mp4,a\n2.mp4,b\n")
     dataset = {"format": "table", "annotations": {"train": str(table)}, "probe": "none"}
-    presets = {name: {"preset": name} for name in ("gpu", "small")}
+    presets = {name: {"preset": name} for name in ("gpu", "finetune", "small")}
     own_data = {"datasets": dict.fromkeys(presets, dataset), "distillations": presets}
-    plans = [load_plan(repository), load_plan(repository, [], own_data, requested=["distill_gpu", "distill_small"])]
+    plans = [
+        load_plan(repository),
+        load_plan(repository, [], own_data, requested=[f"distill_{name}" for name in presets]),
+    ]
     specs = [plan.replicates(name)[0].training for plan in plans for name in trained_names(plan)]
 
     trainings = {}

@@ -23,7 +23,7 @@ from pipeline_lib.utils.errors import UserError
 def plan(repository, tmp_path_factory) -> Plan:
     """Plan every shipped experiment, and each preset on a dataset of its name."""
     folder = str(tmp_path_factory.mktemp("videos"))
-    datasets = {name: {"format": "folder", "videos": [folder]} for name in ("gpu", "small")}
+    datasets = {name: {"format": "folder", "videos": [folder]} for name in ("gpu", "finetune", "small")}
     distillations = {name: {"preset": name, "controls": True} for name in datasets}
     return load_plan(repository, changes={"datasets": datasets, "distillations": distillations})
 
