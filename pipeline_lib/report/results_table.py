@@ -20,7 +20,7 @@ from pipeline_lib.artifacts.layout import Layout, shard_names
 from pipeline_lib.artifacts.manifest_summary import shard_owner
 from pipeline_lib.artifacts.stage import read_sidecar
 from pipeline_lib.config.job_specs import PrintedNumbers, ReportedExperiment
-from pipeline_lib.report.collect import Comparison, Report
+from pipeline_lib.report.collect import Report
 from pipeline_lib.report.results import MetricColumn, Result, load_presentation, signed
 from pipeline_lib.report.training_inputs import Phase, read_phases, stem_failure, teacher_phases
 from pipeline_lib.utils.text import text_table

@@ -5,8 +5,8 @@ distill_presets:
     description: pretrained X-CLIP and DIS flow, for a GPU
     # The figures are from docs/results.md.
     final_note: &compare_with_fit >-
-      Compare the student with `flowdistill fit`, which needs no GPU. On eight small datasets, `fit` had 79.7% top-1,
-      and a student with a pretrained baseline had 73.2%.
+      Compare the student with `flowdistill fit`, which needs no GPU. On three small datasets, `fit` had 92.8% top-1,
+      and the student of the preset `gpu` had 86.7%.
     model: {name: hub}
     other_models: finetune
     pretrained: true
