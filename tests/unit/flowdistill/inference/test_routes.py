@@ -111,6 +111,15 @@ def test_every_route_reports_the_damage_that_predict_finds(tmp_path: Path, suffi
 @pytest.mark.parametrize("video", corpus(), ids=lambda video: video.name)
 def test_the_routes_agree_on_files_of_all_formats(tmp_path: Path, video: Video) -> None:
     path = video.make(tmp_path)
+    if video.reason == "clock gap":
+        # Such a file is no clip, but a recording may pause for hours.
+        with pytest.raises(UserError, match="clock gap"):
+            meter().predict(path)
+        timeline = meter().timeline(path, every=600)
+        (gap,) = timeline.missing
+        assert gap.end - gap.start == pytest.approx(7200, abs=0.1) and "clock gap" in timeline.warning
+        return
+
     try:
         meter().predict(path)
     except UserError:
