@@ -4,6 +4,7 @@ import re
 from pathlib import Path
 
 import numpy as np
+import torch
 from known_models import Pipe
 from small_tree import write_video
 
@@ -63,16 +64,18 @@ def assert_event_routes_agree(
     path = folder / "whole.mkv"
     write_video(frames, fps, path)
 
-    outputs = []
-    with model.model.heads.register_forward_hook(lambda _module, _inputs, output: outputs.append(output)):
+    calls = []
+    with model.model.heads.register_forward_hook(lambda _module, inputs, outputs: calls.append((inputs, outputs))):
         timeline = model.timeline(path)
         steps = _stream_every_way(model, frames, path, None if is_training_rate else fps)
 
-    # The timeline and the three streams have the same windows, and give each the same scores.
-    assert len(outputs) == 4 * len(steps)
-    for position, output in enumerate(outputs):
-        for actual, expected in zip(output, outputs[position % len(steps)], strict=True):
-            np.testing.assert_array_equal(actual, expected)
+    # The timeline and the three streams have the same windows, and give each the same features. Its scores are
+    # equal up to the order of a float32 sum, because the timeline uses one thread and a stream uses all of them.
+    assert len(calls) == 4 * len(steps)
+    for position, (features, scores) in enumerate(calls):
+        expected_features, expected_scores = calls[position % len(steps)]
+        torch.testing.assert_close(features, expected_features, rtol=0, atol=0)
+        torch.testing.assert_close(scores, expected_scores, rtol=0, atol=2e-6)
     assert timeline.warning == steps[0].warning
 
     # Only the smoothing differs, because a stream cannot wait for all later windows.
