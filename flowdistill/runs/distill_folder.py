@@ -218,4 +218,6 @@ class DistillFolder:
         cause = next((job for job in pending if reruns.decide(job).action != "lazy"), None)
         if cause is not None:
             reason = f"{cause.rpartition('/')[0]}: {stale_reason(reruns, cause)}"
-            logger.warning(f"warning: {name} is stale ({reason}). To update it, run `{self.update_command}`.")
+            # A manifest is also rebuilt for files that the dataset does not list, which leaves the models as they are.
+            state = "may be stale" if cause.startswith("manifests/") else "is stale"
+            logger.warning(f"warning: {name} {state} ({reason}). To update it, run `{self.update_command}`.")
