@@ -41,7 +41,7 @@ def distill(
         Option(help="Fine-tune X-CLIP or another network, or train small ones.", show_default="gpu if there is one"),
     ] = None,
     model: Annotated[
-        str | None, Option(help="The network of both streams, from `list models`.", show_default="the preset's")
+        str | None, Option(help="The network to train, from `list models`.", show_default="the preset's")
     ] = None,
     init_from: Annotated[
         str | None,

@@ -17,7 +17,7 @@ distill_presets:
     objective: {label_smoothing: 0.1}
     protocols: [one_clip]
   finetune:
-    description: a pretrained network for both streams and TV-L1 flow, for a GPU
+    description: one network for both streams; it replaces gpu for other models or weights
     final_note: *compare_with_fit
     model: {name: torchvision/r2plus1d_18}
     pretrained: true
