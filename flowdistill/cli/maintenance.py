@@ -186,12 +186,15 @@ def _collect_garbage(
     if intermediates:
         paths = sorted(path for folder in ("frames", "motion") for path in root.glob(f"{folder}/*"))
         reruns = Reruns(plan)
-        datasets = {path.name for path in paths} & plan.configuration.datasets.keys()
+        datasets = {path.name for path in paths}
         without_videos = {name for name in datasets if may_lack_videos(reruns, name)}
         irreplaceable = [path for path in paths if path.name in without_videos]
         if irreplaceable:
             paths = [path for path in paths if path not in irreplaceable]
-            print(f"Keeping shards whose videos may have been deleted: {first_few(irreplaceable)}.")
+            print(
+                f"Keeping shards whose videos this configuration does not find: {first_few(irreplaceable)}. "
+                "If another file defines their dataset, name it with --configfile."
+            )
     else:
         plans = [plan, *(load_plan(plan.base.parent, [path], {"output": str(root)}) for path in keep or ())]
         paths = list(unreferenced(plan.layout, [Reruns(plan) for plan in plans]))

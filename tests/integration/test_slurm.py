@@ -539,7 +539,8 @@ def test_training_survives_preemption_an_edit_a_second_run_and_gc(
         second = slurm.finish(slurm.start(project, WEIGHTS))
         assert second.status != 0 and not slurm.job_ids(second.text), second.text
         assert "weight.txt" in second.text and f"kill -INT {first.pid}" in second.text
-        subprocess.run(project.cli("gc", "--intermediates", "--yes"), cwd=project.folder, check=True)
+        gc = project.cli("gc", "--intermediates", "--yes", "--configfile", "small.yaml")
+        subprocess.run(gc, cwd=project.folder, check=True)
 
         subprocess.run(["sbatch", "-p", "owner", "--exclusive", "-o", "/dev/null", "--wrap", "true"], check=True)
         wait_for(lambda: time.sleep(0.5) or (resumed(project) and "weight=" in log()) or first.poll() is not None, 600)

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from pipeline_lib.artifacts.manifest_summary import read_summary
 from pipeline_lib.artifacts.tables import read_table
-from pipeline_lib.config.data import DatasetConfig, missing_data
+from pipeline_lib.config.data import DatasetConfig, MissingDataError, missing_data
 from pipeline_lib.config.motions import METHODS
 from pipeline_lib.datasets.annotation_files import annotation_paths, read_listing
 from pipeline_lib.datasets.matching import video_sizes
@@ -34,13 +34,20 @@ def deleted_video_problems(reruns: Reruns, pending: Sequence[str]) -> Iterator[s
 
 
 def may_lack_videos(reruns: Reruns, name: str) -> bool:
-    """Return whether a dataset's shards may be irreplaceable, because its videos or its annotations are gone."""
+    """Return whether a dataset's shards may be irreplaceable, because its videos or its annotations cannot be found."""
     datasets = reruns.plan.configuration.datasets
+    if name not in datasets:
+        return True
     parent = datasets[name].subset_of or name
     if datasets[parent].keep_manifest or missing_data(parent, datasets[parent]):
         return True
+
     # A purge deletes the files and leaves their folders.
-    return any(_dropped_videos(reruns, reruns.jobs.name(reruns.layout.summary(parent))))
+    try:
+        return any(_dropped_videos(reruns, reruns.jobs.name(reruns.layout.summary(parent))))
+    except MissingDataError:
+        # The videos of a synthetic dataset are looked for only now.
+        return True
 
 
 def _dropped_videos(reruns: Reruns, manifest: str) -> Iterator[str]:

@@ -75,6 +75,20 @@ def test_gc_removes_only_the_frames_that_can_be_extracted_again(lab: Lab, patter
     assert [shard.exists() for shard in shards] == [is_kept, is_kept]
 
 
+@pytest.mark.parametrize("name", ["mine", "synthetic", "kinetics400"])
+def test_gc_without_the_config_file_keeps_the_frames_of_deleted_videos(lab: Lab, name: str) -> None:
+    """Without the lab's file, its dataset is either unknown, or mistaken for a preset of the same name."""
+    settings = lab.changes()["datasets"]["mine"] | {"synthetic": None}
+    plan = lab.plan({"datasets": {name: settings}, "experiments": {"teacher_demo": {"dataset": name}}})
+    shards = frames(plan)
+    update(plan, *shards)
+    shutil.rmtree(lab.folder / "videos")
+
+    options = ["--project", str(lab.repository), "--set", f"output={plan.layout.root}"]
+    assert main(["gc", "--intermediates", "--yes", *options]) == 0
+    assert all(shard.exists() for shard in shards)
+
+
 def test_a_video_is_dropped_if_its_row_is_removed_or_the_manifest_is_forced(lab: Lab) -> None:
     (lab.folder / "videos/train0.mp4").unlink()
     assert pending(lab.plan(), FORCE_MANIFEST)
