@@ -444,8 +444,9 @@ def second_cluster(monkeypatch: pytest.MonkeyPatch, edit: Callable[[str], str]) 
         finally:
             subprocess.run(["scancel", "--partition=main"], check=False)
             time.sleep(2)
+            # After SIGTERM, a node that still has to report a job would wait forever for its controller.
             for daemon in daemons:
-                daemon.terminate()
+                daemon.kill()
                 daemon.wait()
 
 
