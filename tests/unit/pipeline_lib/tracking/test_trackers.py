@@ -109,8 +109,10 @@ def test_a_resumed_training_and_its_evaluation_are_one_mlflow_run(
     (event,) = EventAccumulator(str(folder / "tensorboard")).Reload().Scalars("evaluation/center/video_top1")
     assert (event.step, event.value) == (4, pytest.approx(top1))
 
-    assert train.run(spec, packed.root, tmp_path / "untracked", 0) == 0
-    assert (folder / "weights.safetensors").read_bytes() == (tmp_path / "untracked/weights.safetensors").read_bytes()
+    # The weights' metadata comes from the manifest, so both trainings need the same output folder.
+    untracked = packed.layout.experiment("untracked", 1, 0)
+    assert train.run(spec, packed.root, untracked, 0) == 0
+    assert (folder / "weights.safetensors").read_bytes() == (untracked / "weights.safetensors").read_bytes()
 
 
 @pytest.mark.slow
