@@ -46,7 +46,7 @@ def may_lack_videos(reruns: Reruns, name: str) -> bool:
     try:
         return any(_dropped_videos(reruns, reruns.jobs.name(reruns.layout.summary(parent))))
     except MissingDataError:
-        # The videos of a synthetic dataset are looked for only now.
+        # `missing_data` skips synthetic datasets, so it is their manifest's job that finds the videos missing.
         return True
 
 
