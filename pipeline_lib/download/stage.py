@@ -100,9 +100,25 @@ def _process_item(item: Item, session: DownloadSession, servers: Mapping[str, st
         details = {"cause": f"The site refuses further downloads ({details['cause']}). {advice}"}
 
     if status == "stopped":
-        session.ended = session.ended or details["cause"]
-        session.stop.set()
+        _stop(session, details["cause"])
     return {"key": str(item.path), "url": item.url, "status": status, **details}
+
+
+def _stop(session: DownloadSession, cause: str) -> None:
+    """Stop all workers, and keep the first cause for the error message."""
+    session.ended = session.ended or cause
+    session.stop.set()
+
+
+def _record(outcome: dict[str, Any], ledger: Path, session: DownloadSession) -> None:
+    """Append an outcome to the ledger. A full disk stops the download, as it does while an item is written."""
+    try:
+        append_checked_line(ledger, outcome)
+        fsync_path(ledger)
+    except OSError as error:
+        if not is_full(error):
+            raise
+        _stop(session, f"{error}. Free some space")
 
 
 def _text_of(source: str, session: DownloadSession, scratch: Path) -> str:
@@ -164,8 +180,7 @@ def run_download(
                     outcome = future.result()
                     if outcome["status"] in ("done", "failed"):
                         outcomes[outcome["key"]] = outcome
-                        append_checked_line(ledger, outcome)
-                        fsync_path(ledger)
+                        _record(outcome, ledger, session)
                     else:
                         deferred.append(f"{outcome['key']}: {outcome['cause']}")
                     progress.advance()
@@ -173,7 +188,7 @@ def run_download(
                 session.stop.set()  # on error, stop the other workers at their next chunk
 
         num_done = sum(map(is_there, items))
-        if deferred:
+        if deferred or session.ended:
             raise UserError(
                 f"download {name}: {num_done} of {len(items)} items are there. {session.ended or deferred[0]}. Run "
                 "the same command again to resume."

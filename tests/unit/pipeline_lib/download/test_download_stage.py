@@ -295,30 +295,54 @@ def test_a_full_disk_stops_cleanly_without_marking_videos_as_failed(tmp_path):
         assert fetch(tmp_path, settings(tmp_path, urls=urls))["done"] == 3
 
 
-@pytest.mark.slow
-def test_a_disk_that_fills_up_while_writing(tmp_path):
-    disk = tmp_path / "disk"
-    disk.mkdir()
-    mounted = subprocess.run(["mount", "-t", "tmpfs", "-o", "size=1m", "none", str(disk)], capture_output=True)
+@pytest.fixture
+def disk(tmp_path):
+    """Mount a file system of 1 MiB, and yield its folder."""
+    folder = tmp_path / "disk"
+    folder.mkdir()
+    mounted = subprocess.run(["mount", "-t", "tmpfs", "-o", "size=1m", "none", str(folder)], capture_output=True)
     if mounted.returncode:
         # Only a separate file system can be filled safely, and containers forbid mounting even for root.
         pytest.skip(f"a tmpfs cannot be mounted here: {mounted.stderr.decode().strip()}")
-    try:
-        # The disk cannot hold all five files.
-        with loopback_server({f"/{index}.mp4": Resource(CONTENT) for index in range(5)}) as server:
-            urls = url_list(tmp_path, server, *server.resources)
-            small = settings(tmp_path, urls=urls, destination=str(disk / "videos"), workers=3)
-            process = run_command(small, tmp_path / "out" / "summary.json")
-            _, message = process.communicate(timeout=60)
-            assert process.returncode == 2 and "Traceback" not in message
-            assert "error: " in message
-            done = sorted(path.name for path in (disk / "videos").glob("*.mp4"))
-            assert len(done) <= 2
-            assert all((disk / "videos" / name).read_bytes() == CONTENT for name in done)
-            subprocess.run(["mount", "-o", "remount,size=10m", str(disk)], check=True)
-            assert fetch(tmp_path, small)["done"] == 5
-    finally:
-        subprocess.run(["umount", str(disk)], check=True)
+    yield folder
+    subprocess.run(["umount", str(folder)], check=True)
+
+
+def resize(disk: Path, num_bytes: int) -> None:
+    subprocess.run(["mount", "-o", f"remount,size={num_bytes}", str(disk)], check=True)
+
+
+@pytest.mark.slow
+def test_a_disk_that_fills_up_while_writing(tmp_path, disk):
+    # The disk cannot hold all five files.
+    with loopback_server({f"/{index}.mp4": Resource(CONTENT) for index in range(5)}) as server:
+        urls = url_list(tmp_path, server, *server.resources)
+        small = settings(tmp_path, urls=urls, destination=str(disk / "videos"), workers=3)
+        process = run_command(small, tmp_path / "out" / "summary.json")
+        _, message = process.communicate(timeout=60)
+        assert process.returncode == 2 and "Traceback" not in message
+        assert "error: " in message
+        done = sorted(path.name for path in (disk / "videos").glob("*.mp4"))
+        assert len(done) <= 2
+        assert all((disk / "videos" / name).read_bytes() == CONTENT for name in done)
+        resize(disk, 10_000_000)
+        assert fetch(tmp_path, small)["done"] == 5
+
+
+@pytest.mark.parametrize("names", [["/gone.mp4"], ["/gone.mp4", "/a.mp4"]])
+def test_a_disk_without_room_for_the_ledger_stops_the_download(tmp_path, disk, names):
+    # The lock takes the only page, and the failure of the first item is the next thing to be written.
+    resize(disk, os.sysconf("SC_PAGE_SIZE"))
+    with loopback_server({"/a.mp4": Resource(CONTENT, delay=0.3)}) as server:
+        urls = url_list(tmp_path, server, *names)
+        small = settings(tmp_path, urls=urls, destination=str(disk / "videos"), workers=1)
+        with pytest.raises(UserError, match=os.strerror(errno.ENOSPC)):
+            fetch(tmp_path, small)
+        assert not (tmp_path / "out" / "summary.json").exists()
+
+        resize(disk, 10_000_000)
+        summary = fetch(tmp_path, small)
+    assert (summary["done"], list(causes(summary))) == (len(names) - 1, ["gone.mp4"])
 
 
 def test_user_mistakes_give_a_clear_error(tmp_path):
