@@ -19,6 +19,7 @@ from loopback_server import Resource, loopback_server
 from pipeline_lib.artifacts.checksums import read_checked_json
 from pipeline_lib.config.download import Download
 from pipeline_lib.config.job_specs import DownloadSpec
+from pipeline_lib.download.summary import outcomes_file
 from pipeline_lib.utils.errors import UserError
 
 
@@ -343,6 +344,14 @@ def test_a_disk_without_room_for_the_ledger_stops_the_download(tmp_path, disk, n
         resize(disk, 10_000_000)
         summary = fetch(tmp_path, small)
     assert (summary["done"], list(causes(summary))) == (len(names) - 1, ["gone.mp4"])
+
+
+def test_other_errors_of_the_ledger_are_not_blamed_on_a_full_disk(tmp_path):
+    with loopback_server({"/a.mp4": Resource(CONTENT)}) as server:
+        download = settings(tmp_path, urls=url_list(tmp_path, server, "/a.mp4"))
+        outcomes_file("test", download).mkdir(parents=True)
+        with pytest.raises(IsADirectoryError):
+            fetch(tmp_path, download)
 
 
 def test_user_mistakes_give_a_clear_error(tmp_path):
