@@ -22,6 +22,8 @@ class ManifestSummary:
     dataset: str = ""
     format: str = ""
     """Format of the annotations."""
+    unit: str = "video"
+    """What a row is called: ``segment`` if the annotations cut longer videos into samples, otherwise ``video``."""
     num_listed: int = 0
     """Number of videos in the annotations, before the filter."""
     status: Mapping[str, int] = field(default_factory=dict)

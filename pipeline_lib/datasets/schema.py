@@ -285,12 +285,14 @@ class Finding:
     Attributes:
         check: Stable name of the check, such as ``duplicates``.
         level: ``warning`` if the user should act, or read the results with care; ``skipped`` if it could not run.
-        found: What was found, in ``num_videos`` videos.
+        found: What was found.
+        num_videos: How many videos or segments it affects.
         done: What the pipeline did about it.
         advice: What the user can do, or empty.
         examples: A few of the affected videos, groups or classes (see :func:`first_few`).
         option: The key of a frame format or of an objective that ``advice`` recommends, or empty.
         is_inherited: Whether a subset repeats it from its parent dataset.
+        unit: What ``num_videos`` counts, ``video`` or ``segment``.
     """
 
     check: str
@@ -302,11 +304,12 @@ class Finding:
     examples: str = ""
     option: str = ""
     is_inherited: bool = False
+    unit: str = "video"
 
     @property
     def count(self) -> str:
         """The number with its unit, such as ``3 videos``. Empty for 0."""
-        return counted(self.num_videos, "video") if self.num_videos else ""
+        return counted(self.num_videos, self.unit) if self.num_videos else ""
 
     @property
     def message(self) -> str:

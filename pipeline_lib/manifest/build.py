@@ -59,7 +59,9 @@ from pipeline_lib.manifest.findings import (
     footage_findings,
     labeled_files,
     manifest_findings,
+    sample_unit,
     uneven_split_findings,
+    with_unit,
 )
 from pipeline_lib.manifest.label_mismatches import check_labels, cross_check, filter_id_findings
 from pipeline_lib.manifest.steps import (
@@ -257,6 +259,7 @@ def build_manifest(spec: ManifestSpec, output: Path, num_workers: int) -> dict[s
     dataset = spec.dataset
     with Stage("manifest", manifest_modules(dataset), output / SUMMARY) as stage:
         listing, videos = list_videos(name, dataset)
+        unit = sample_unit(listing.videos, dataset)
         index = file_index(dataset)
         videos = match_files(videos, index, dataset)
         # This comes before probing, which takes hours for a large dataset.
@@ -274,7 +277,7 @@ def build_manifest(spec: ManifestSpec, output: Path, num_workers: int) -> dict[s
         if listing.drawn:
             unusable = rejection_reasons(videos, probes, dataset)
             drawn = [video for video in videos if video.id in listing.drawn and video.id not in unusable]
-            findings += uneven_split_findings(drawn, dataset)
+            findings += uneven_split_findings(drawn, dataset, unit)
             videos = _sample(videos, dataset.filter, unusable.keys())
 
         is_flip_safe = False
@@ -291,7 +294,7 @@ def build_manifest(spec: ManifestSpec, output: Path, num_workers: int) -> dict[s
         accepted = [video for video in videos if video.id not in reasons]
         columns = manifest_columns(videos, probes, reasons, dataset)
         unmatched = unmatched_findings(listing, videos, index)
-        check_fraction(name, dataset, columns, index.about(), unmatched)
+        check_fraction(name, dataset, columns, unit, index.about(), unmatched)
         findings += unmatched + label_findings + filter_findings(dataset.filter, columns)
         findings += cross_check(listing, videos, {video.id for video in accepted}, probes, index, dataset)
 
@@ -319,14 +322,16 @@ def build_manifest(spec: ManifestSpec, output: Path, num_workers: int) -> dict[s
                 )
             annotations, keyframe_counts = keyframe_tables(listing, timing)
 
-        findings = manifest_findings(columns, dataset.num_splits, dataset.has_boxes, origin, listing.skipped) + findings
+        row_findings = manifest_findings(columns, dataset.num_splits, dataset.has_boxes, origin, unit, listing.skipped)
         findings += footage_findings({video.id: probed[video.path] for video in accepted if video.path in probed})
+        findings = with_unit(row_findings + findings, unit)
         logger.info(findings_text(sort_findings(findings), f"Data checks of {name}"))
 
         # Official classes count without a video too, unless the filter is to leave some out.
         official = None if dataset.filter.classes or dataset.filter.largest_classes else listing.classes
         summary = {
             "format": dataset.format,
+            "unit": unit,
             "num_listed": len(listing.videos),
             "classes": sorted(official or {label for video in videos for label in video.labels}),
             "annotations": inputs if listing.sources else {},
@@ -346,7 +351,7 @@ def _with_ids(table: pa.Table, ids: Iterable[str]) -> pa.Table:
 
 
 def _subset_findings(
-    parent_folder: Path, columns: dict[str, list[Any]], num_splits: int, has_boxes: bool
+    parent_folder: Path, columns: dict[str, list[Any]], num_splits: int, has_boxes: bool, unit: str
 ) -> list[Finding]:
     """Check a subset's own rows, and repeat the parent's warnings that these checks cannot reveal."""
     parent = parent_folder.name
@@ -355,7 +360,7 @@ def _subset_findings(
     # Models are often trained on the parent and evaluated on a subset, so a leak matters even if only one side is kept.
     doubt = f"That split cannot be trusted. {parent_split.found}" if parent_split.level == "warning" else ""
     origin = SplitOrigin(f"The split is that of {parent}.", doubt=doubt, is_checked=parent_split.level != "skipped")
-    findings = manifest_findings(columns, num_splits, has_boxes, origin)
+    findings = with_unit(manifest_findings(columns, num_splits, has_boxes, origin, unit), unit)
 
     for finding in parent_findings:
         if finding.check == "flips":
@@ -380,7 +385,7 @@ def build_subset(spec: ManifestSpec, output: Path) -> dict[str, Any]:
         unusable = set(parent_rows.filter(pc.not_equal(parent_rows["status"], ACCEPTED))["id"].to_pylist())
         kept = {video.id for video in apply_filter(videos, dataset.filter, unusable)}
         columns = _with_ids(parent_rows, kept).to_pydict()
-        check_fraction(name, dataset, columns)
+        check_fraction(name, dataset, columns, parent.unit)
 
         inputs = {parent_folder / SUMMARY: artifact_digest(parent_folder / SUMMARY)}
         stage.describe(_parameters(spec), inputs, distribution_versions(["pyarrow"]))
@@ -392,10 +397,11 @@ def build_subset(spec: ManifestSpec, output: Path) -> dict[str, Any]:
             }
             keyframes.update(annotations[KEYFRAMES]["status"].to_pylist())
 
-        findings = _subset_findings(parent_folder, columns, dataset.num_splits, bool(keyframes))
+        findings = _subset_findings(parent_folder, columns, dataset.num_splits, bool(keyframes), parent.unit)
         findings += filter_findings(dataset.filter, columns) + filter_id_findings(videos, dataset)
         summary = {
             "format": parent.format,
+            "unit": parent.unit,
             "subset_of": dataset.subset_of,
             "shard_owner": dataset.shard_owner(name),
             "num_listed": len(parent_rows),

@@ -3,6 +3,7 @@
 import difflib
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import replace
 from statistics import median_low
 from typing import Any, Literal, NamedTuple
 
@@ -20,6 +21,23 @@ from pipeline_lib.video.signatures import MIRROR_VIEWS, decode_signatures
 _MAX_SWAPPED = 0.6
 _MIN_VIDEOS = 3
 UNEVEN_SPLIT = "uneven_split"
+
+
+def sample_unit(listed: Iterable[ListedVideo], dataset: DatasetConfig) -> str:
+    """Return ``segment`` if the annotations cut longer videos into samples, and otherwise ``video``.
+
+    Args:
+        listed: The rows as the annotations list them. A video that is trimmed later, as by ``max_seconds``, is still
+            one video.
+        dataset: Gives the format. AVA annotates one part of each movie, which also counts as a video.
+    """
+    has_segments = not dataset.format_entry.often_pretrimmed and any(video.trim for video in listed)
+    return "segment" if has_segments else "video"
+
+
+def with_unit(findings: Iterable[Finding], unit: str) -> list[Finding]:
+    """Set the unit of the findings that count rows, as all do except the flip check, which counts files."""
+    return [finding if finding.check == "flips" else replace(finding, unit=unit) for finding in findings]
 
 
 def mirrored_classes(signatures: np.ndarray, labels: Sequence[str]) -> list[tuple[str, str]]:
@@ -137,7 +155,7 @@ def _accepted(columns: Columns, *names: str) -> Iterator[tuple[Any, ...]]:
     return (row for row, status in zip(rows, columns["status"], strict=True) if status == ACCEPTED)
 
 
-def _class_findings(columns: Columns, num_splits: int, num_pooled: int) -> Iterator[Finding]:
+def _class_findings(columns: Columns, num_splits: int, num_pooled: int, unit: str) -> Iterator[Finding]:
     """Name the classes that the training or the validation subset of any split lacks."""
     by_split = [one_sided_classes(_accepted(columns, name, "labels")) for name in subset_columns(num_splits)]
     for missing in by_split[:num_pooled]:
@@ -155,7 +173,7 @@ def _class_findings(columns: Columns, num_splits: int, num_pooled: int) -> Itera
         yield Finding(
             f"classes_without_{subset}",
             "warning",
-            f"Some classes have no video in the {subset} subset{where}.",
+            f"Some classes have no {unit} in the {subset} subset{where}.",
             sum(not nearest.keys().isdisjoint(labels) for (labels,) in _accepted(columns, "labels")),
             f"They are kept, but cannot be {effect} there.",
             "Check their spelling." if misspelled else "Label them in videos from more sources.",
@@ -183,7 +201,7 @@ class SplitOrigin(NamedTuple):
     is_checked: bool = True
 
 
-def _split_finding(columns: Columns, num_splits: int, origin: SplitOrigin) -> Finding:
+def _split_finding(columns: Columns, num_splits: int, origin: SplitOrigin, unit: str) -> Finding:
     """Say how the split was made, and name the groups that have videos on both sides of it."""
     leaked = {}
     leaks_into_validation = False
@@ -205,7 +223,7 @@ def _split_finding(columns: Columns, num_splits: int, origin: SplitOrigin) -> Fi
     groups = sorted(set(leaked.values()))
     message = (
         f"{origin.summary} The metrics are inflated: the split divides {counted(len(groups), 'group')}, which affects "
-        f"{counted(len(leaked), 'held-out video')}."
+        f"{counted(len(leaked), f'held-out {unit}')}."
     )
     advice = "Move each group into a single subset, or remove the subsets to get an automatic split."
     if origin.is_official:
@@ -216,12 +234,13 @@ def _split_finding(columns: Columns, num_splits: int, origin: SplitOrigin) -> Fi
     return Finding(SPLIT, "warning", message, len(leaked), origin.details, advice, first_few(groups, 10))
 
 
-def uneven_split_findings(videos: Sequence[ListedVideo], dataset: DatasetConfig) -> list[Finding]:
+def uneven_split_findings(videos: Sequence[ListedVideo], dataset: DatasetConfig, unit: str) -> list[Finding]:
     """Report an automatic split that holds out less than half, or more than twice, the requested number of videos.
 
     Args:
         videos: The usable videos that were split, with their final groups and subsets.
         dataset: The requested split.
+        unit: What to call a row (:func:`sample_unit`).
     """
     num_folds = dataset.num_splits
     requested = len(videos) / num_folds if num_folds > 1 else round(len(videos) * dataset.validation_fraction, 6)
@@ -232,7 +251,7 @@ def uneven_split_findings(videos: Sequence[ListedVideo], dataset: DatasetConfig)
         return []
 
     group_sizes = Counter(video.source for video in videos)
-    found = f"The split holds out {' + '.join(map(str, sizes))} of {len(videos)} videos instead of about "
+    found = f"The split holds out {' + '.join(map(str, sizes))} of {len(videos)} {unit}s instead of about "
     found += f"{requested:.0f} per fold." if num_folds > 1 else f"{requested:.0f}."
     reason = f"They form {counted(len(group_sizes), 'group')}, of which the largest has {max(group_sizes.values())}."
     advice = "Use fewer folds" if num_folds > 1 else "Change the dataset's `validation_fraction`"
@@ -348,6 +367,7 @@ def manifest_findings(
     num_splits: int,
     expects_several: bool,
     origin: SplitOrigin,
+    unit: str,
     skipped: Mapping[str, int] | None = None,
     num_pooled: int = 0,
 ) -> list[Finding]:
@@ -358,14 +378,16 @@ def manifest_findings(
         num_splits: Number of subset columns.
         expects_several: Whether a video may have several labels without a warning.
         origin: How the split was made.
+        unit: What to call a row (:func:`sample_unit`).
         skipped: Number of ignored files in the video folders, by reason.
         num_pooled: How many of the first splits are folds whose held-out predictions are evaluated together.
     """
-    findings = [_split_finding(columns, num_splits, origin), *_class_findings(columns, num_splits, num_pooled)]
+    findings = [_split_finding(columns, num_splits, origin, unit)]
+    findings += _class_findings(columns, num_splits, num_pooled, unit)
 
     multi_label_ids = [id for id, labels in _accepted(columns, "id", "labels") if len(labels) > 1]
     if multi_label_ids and not expects_several:
-        message = "Some videos have several labels."
+        message = f"Some {unit}s have several labels."
         effect = "A softmax classifier trains on one of them at a time, and any of them counts as correct."
         advice = "Set `multi_label: true` in the objective to train a sigmoid per class and to report mAP."
         examples = first_few(multi_label_ids)
@@ -376,7 +398,7 @@ def manifest_findings(
     rows = _accepted(columns, "id", "labels", "subset_1")
     negative_ids = [id for id, labels, subset in rows if not labels and subset != UNLABELED]
     if negative_ids and not expects_several:
-        message = "Some videos show none of the classes."
+        message = f"Some {unit}s show none of the classes."
         effect = "They are negative examples of every class."
         advice = "Set `multi_label: true` in the objective, or give them a class of their own."
         examples = first_few(negative_ids)
@@ -389,7 +411,7 @@ def manifest_findings(
         examples = "; ".join(
             f"{len(rows)} × {with_setting(code)}, such as {columns['id'][rows[0]]}" for code, rows in unusable.items()
         )
-        message = "Some videos are missing or unusable."
+        message = f"Some {unit}s are missing or unusable."
         num_videos = sum(map(len, unusable.values()))
         findings.append(Finding(UNUSABLE, "warning", message, num_videos, "They are left out.", examples=examples))
 

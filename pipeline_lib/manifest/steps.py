@@ -38,6 +38,7 @@ from pipeline_lib.datasets.table_paths import TableIndex
 from pipeline_lib.manifest.findings import (
     SplitOrigin,
     held_out_sizes,
+    sample_unit,
 )
 from pipeline_lib.manifest.groups import Grouping, group_videos
 from pipeline_lib.manifest.summarize import (
@@ -207,7 +208,8 @@ def check_recorded_rates(name: str, videos: Iterable[ListedVideo], dataset: Data
 
 def unmatched_findings(listing: Listing, videos: Sequence[ListedVideo], index: FileIndex) -> list[Finding]:
     """Warn if missing videos lie outside the searched folders, or if other files match no row."""
-    missing = [video.names[0] for video in videos if not video.path and not video.reason]
+    # The segments of one file count once.
+    missing = list(dict.fromkeys(video.names[0] for video in videos if not video.path and not video.reason))
     if not missing:
         return []
 
@@ -389,6 +391,7 @@ def group_and_split(
         summary = ["No video has a label, so there is nothing to split."]
 
     if pool:
+        unit = sample_unit(listing.videos, dataset)
         given_groups = {video.id: video.group for video in labeled}
         contents = {video.id: video.content_key(usable[video.id].content_digest) for video in labeled}
         videos = split_videos(videos, pool, given_groups, contents, dataset, output)
@@ -398,8 +401,6 @@ def group_and_split(
         if drawn:
             fraction = held_out_sizes(drawn, num_folds)[0] / len(drawn)
             how = f"{num_folds} folds" if num_folds > 1 else f"{fraction:.0%} held out"
-            is_cut = not dataset.format_entry.often_pretrimmed and any(video.trim for video in drawn)
-            unit = "segment" if is_cut else "video"
             summary.append(f"{counted(len(drawn), unit)} in {counted(num_groups, 'group')}, {how}.")
         if labeled and num_groups < max(num_folds, 2) and (num_folds > 1 or dataset.validation_fraction):
             grouping.doubt = f"There are too few groups to fill every validation subset. {grouping.doubt}".strip()
@@ -409,9 +410,9 @@ def group_and_split(
             finding = Finding(
                 "left_out",
                 "warning",
-                "New videos belong to a group whose earlier videos lie on both sides of the split.",
+                f"New {unit}s belong to a group whose earlier {unit}s lie on both sides of the split.",
                 len(left_out),
-                "They are in no fold, so that no video moves.",
+                f"They are in no fold, so that no {unit} moves.",
                 f"Delete {SPLIT} beside the manifest.",
                 first_few(left_out),
             )

@@ -62,6 +62,7 @@ def check_fraction(
     name: str,
     dataset: DatasetConfig,
     columns: dict[str, list[Any]],
+    unit: str,
     contents: str = "",
     unmatched: Sequence[Finding] = (),
 ) -> None:
@@ -71,6 +72,7 @@ def check_fraction(
         name: The dataset's name, for the message.
         dataset: Gives the limit, ``max_reject_fraction``.
         columns: The manifest's values by column name.
+        unit: What to call a row in the message, ``video`` or ``segment``.
         contents: What the video folders hold, for the message.
         unmatched: Findings about files that match no row, for the message.
     """
@@ -101,11 +103,11 @@ def check_fraction(
         for code, rows in rows_by_reason(columns["reason"]).items()
     ]
     raise UserError(
-        f"{name}: {total - accepted} of {total} listed videos are unusable ({fraction:.0%}; "
+        f"{name}: {total - accepted} of {total} listed {unit}s are unusable ({fraction:.0%}; "
         f"{key} allows {dataset.max_reject_fraction:.0%}):\n"
         + "\n".join(lines)
         + f"\nLooked in {searched}{contents and f': {contents}'}. docs/manifests.md explains the reasons.{hints}"
-        + (f"\nTo work with the {accepted} usable videos, set {key}: 1." if accepted else "")
+        + (f"\nTo work with the {accepted} usable {unit}s, set {key}: 1." if accepted else "")
     )
 
 
@@ -217,7 +219,7 @@ def check_table(folder: Path, reason: str | None = None, limit: int = 3, options
             raise UserError(f"no video of {folder} has the reason {reason!r}; there are: {known}.")
         return "\n".join("\t".join(map(one_line, row.values())) for row in table.take(unusable[reason]).to_pylist())
 
-    title = f"{summary.dataset} ({summary.format}): {table.num_rows} videos of {len(summary.classes)} classes"
+    title = f"{summary.dataset} ({summary.format}): {table.num_rows} {summary.unit}s of {len(summary.classes)} classes"
     lines = [title, f"digest {summary.digest}", ""]
     statuses = [ACCEPTED, REJECTED, MISSING]
     rows = []
@@ -233,7 +235,7 @@ def check_table(folder: Path, reason: str | None = None, limit: int = 3, options
     lines += ["", findings_text(findings, in_full=True)]
     if unusable:
         reasons = [[code, str(count)] for code, count in summary.reasons.items()]
-        lines += ["", text_table(["reason", "videos"], reasons), ""]
+        lines += ["", text_table(["reason", f"{summary.unit}s"], reasons), ""]
         for reason_rows in unusable.values():
             for row in table.take(reason_rows[:limit]).to_pylist():
                 lines.append(one_line(f"{row['id']}: {row['reason']}" + (f" ({row['path']})" if row["path"] else "")))

@@ -8,6 +8,7 @@ from pipeline_lib.config.experiments import IMPORTED
 from pipeline_lib.config.root import Config
 from pipeline_lib.datasets.annotation_files import read_listing
 from pipeline_lib.datasets.matching import apply_filter
+from pipeline_lib.manifest.findings import sample_unit
 from pipeline_lib.manifest.summarize import SPLIT, read_findings
 from pipeline_lib.orchestration.estimate import remaining_cost
 from pipeline_lib.orchestration.plan import Plan
@@ -62,13 +63,15 @@ def _describe_data(reruns: Reruns, name: str) -> str:
     path = reruns.layout.summary(name)
     if reruns.decide(reruns.jobs.name(path)).action == "done":
         summary = read_summary(path)
-        return f"{summary.status.get('accepted', 0):,} usable videos of {len(summary.classes)} classes, from {source}"
+        num_usable = summary.status.get("accepted", 0)
+        return f"{num_usable:,} usable {summary.unit}s of {len(summary.classes)} classes, from {source}"
     if not dataset.format_entry.is_custom:
         # Parsing the lists of Kinetics would double the time of a dry run.
         return f"from {source}"
-    videos = apply_filter(read_listing(dataset).videos, dataset.filter)
+    listed = read_listing(dataset).videos
+    videos = apply_filter(listed, dataset.filter)
     classes = {label for video in videos for label in video.labels}
-    return f"{len(videos):,} listed videos of {len(classes)} classes, from {source}"
+    return f"{len(videos):,} listed {sample_unit(listed, dataset)}s of {len(classes)} classes, from {source}"
 
 
 def _describe_preset(config: Config, dataset: str) -> str:

@@ -249,7 +249,7 @@ def read_dataset(
     """
     summary = read_summary(layout.summary(name))
     hint = f"the manifest of {name} has to be built first"
-    columns = ["id", f"subset_{split}", "group", "start", "status", "reason"]
+    columns = ["id", f"subset_{split}", "group", "status", "reason"]
     table = read_table(layout.manifest(name), columns, hint).to_pandas()
     table = table.rename(columns={f"subset_{split}": "subset"}).sort_values("id")
 
@@ -286,8 +286,7 @@ def read_dataset(
         split=split,
         groups={id: group for id, group in zip(table["id"], table["group"], strict=True) if group},
         findings=findings,
-        # Kinetics also lists times, but its files are already trimmed.
-        has_segments=summary.format != "kinetics" and "start" in table and bool(table["start"].notna().any()),
+        has_segments=summary.unit == "segment",
     )
 
 

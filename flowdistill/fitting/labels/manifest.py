@@ -23,7 +23,7 @@ from pipeline_lib.config.data import FrameFormat
 from pipeline_lib.datasets.matching import filter_identity, video_id
 from pipeline_lib.datasets.schema import ACCEPTED, TEST, Finding, ListedVideo, manifest_schema
 from pipeline_lib.manifest import steps
-from pipeline_lib.manifest.findings import SplitOrigin, footage_findings, manifest_findings
+from pipeline_lib.manifest.findings import SplitOrigin, footage_findings, manifest_findings, sample_unit, with_unit
 from pipeline_lib.manifest.label_mismatches import check_labels
 from pipeline_lib.manifest.summarize import check_fraction, count_by_subset, rows_by_reason
 from pipeline_lib.video.content import write_shard_list
@@ -95,9 +95,10 @@ def build_manifest(labels: Labels, num_folds: int, folder: Path, probe_cache: Pa
     reasons = steps.rejection_reasons(videos, probes, dataset)
     accepted = [video for video in videos if video.id not in reasons]
     columns = steps.manifest_columns(videos, probes, reasons, dataset)
-    check_fraction(DATASET_NAME, dataset, columns, labels.index.about())
+    unit = sample_unit(labels.listing.videos, dataset)
+    check_fraction(DATASET_NAME, dataset, columns, unit, labels.index.about())
     findings = [
-        *manifest_findings(columns, num_splits, True, origin, labels.listing.skipped, num_folds),
+        *manifest_findings(columns, num_splits, True, origin, unit, labels.listing.skipped, num_folds),
         *split_findings,
         *label_findings,
         *steps.filter_findings(dataset.filter, columns),
@@ -114,13 +115,14 @@ def build_manifest(labels: Labels, num_folds: int, folder: Path, probe_cache: Pa
     summary = {
         "dataset": DATASET_NAME,
         "format": dataset.format,
+        "unit": unit,
         "digest": steps.rows_digest(columns, num_splits, filter_identity(dataset.filter)),
         "classes": labels.classes,
         "status": dict(sorted(Counter(columns["status"]).items())),
         "subsets": count_by_subset(columns, num_splits),
         "reasons": {code: len(rows) for code, rows in rows_by_reason(columns["reason"]).items()},
         # `fit` has no frame format, so advice that names one of its keys does not apply.
-        "findings": [asdict(finding.given(FrameFormat.model_fields)) for finding in findings],
+        "findings": [asdict(finding.given(FrameFormat.model_fields)) for finding in with_unit(findings, unit)],
     }
     write_checked_json(folder / SUMMARY, summary)
 

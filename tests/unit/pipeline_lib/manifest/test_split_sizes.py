@@ -29,7 +29,7 @@ def split(group_sizes: list[int], num_labels: int, num_folds: int, seed: int) ->
     assert len({(video.group, folds[video.id]) for video in videos}) == len(group_sizes)
 
     videos = [video._replace(subsets=fold_subsets(folds[video.id], num_folds)) for video in videos]
-    findings = uneven_split_findings(videos, DatasetConfig(format="folder", num_splits=num_folds))
+    findings = uneven_split_findings(videos, DatasetConfig(format="folder", num_splits=num_folds), "video")
     sizes = np.bincount(list(folds.values()), minlength=num_folds)[:num_folds]
     return sizes * (num_folds if num_folds > 1 else 5) / len(videos), bool(findings)
 
