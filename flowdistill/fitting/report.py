@@ -57,7 +57,7 @@ class MistakePreview(NamedTuple):
 
 
 def _count(results: FitEvaluation, num_videos: int) -> str:
-    return counted(num_videos, "recording" if results.finds_events else "video")
+    return counted(num_videos, "recording" if results.finds_events else "clip")
 
 
 def table(results: FitEvaluation, without: tuple[str, ...] = ()) -> tuple[list[str], list[list[str]]]:
@@ -145,7 +145,7 @@ def sentences(results: FitEvaluation) -> dict[str, str]:
 
     if results.rejected:
         id, reason = next(iter(results.rejected.items()))
-        videos = counted(len(results.rejected), "video")
+        videos = _count(results, len(results.rejected))
         text["evaluation"] += f" {videos} could not be decoded, such as {id} ({reason})."
     if results.missing:
         id, ((start, end), *_) = next(iter(results.missing.items()))

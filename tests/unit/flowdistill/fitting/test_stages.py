@@ -169,8 +169,8 @@ def test_the_terminal_and_the_model_card_name_the_protocol(changes, protocol):
 
 def test_the_summary_mentions_excluded_data_and_a_useless_model():
     text = sentences(replace(RESULTS, rejected={"a.mp4": "truncated"}, missing={"b.mp4": [(3, 7)]}))
-    assert re.search(r"41 videos.*a\.mp4.*truncated.*b\.mp4.*3\.0.*7\.0", text["evaluation"])
-    assert re.search(r"52 videos.*motion.*Left out.*appearance", text["final"])
+    assert re.search(r"41 clips.*a\.mp4.*truncated.*b\.mp4.*3\.0.*7\.0", text["evaluation"])
+    assert re.search(r"52 clips.*motion.*Left out.*appearance", text["final"])
     assert set(text) == {"evaluation", "final"}
     assert "warning" in sentences(replace(RESULTS, models={"both": {"top1": 0}}))
     assert "--timeline" not in next_commands(RESULTS, "run")[0]
