@@ -21,6 +21,8 @@ from pipeline_lib.video.signatures import MIRROR_VIEWS, decode_signatures
 _MAX_SWAPPED = 0.6
 _MIN_VIDEOS = 3
 UNEVEN_SPLIT = "uneven_split"
+# These checks count a file once, however many segments it has.
+_FILE_CHECKS = ("flips", "second_files")
 
 
 def sample_unit(listed: Iterable[ListedVideo], dataset: DatasetConfig) -> str:
@@ -36,8 +38,8 @@ def sample_unit(listed: Iterable[ListedVideo], dataset: DatasetConfig) -> str:
 
 
 def with_unit(findings: Iterable[Finding], unit: str) -> list[Finding]:
-    """Set the unit of the findings that count rows, as all do except the flip check, which counts files."""
-    return [finding if finding.check == "flips" else replace(finding, unit=unit) for finding in findings]
+    """Set the unit of the findings that count the rows of a manifest, rather than files."""
+    return [finding if finding.check in _FILE_CHECKS else replace(finding, unit=unit) for finding in findings]
 
 
 def mirrored_classes(signatures: np.ndarray, labels: Sequence[str]) -> list[tuple[str, str]]:

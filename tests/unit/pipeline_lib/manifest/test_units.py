@@ -1,6 +1,7 @@
 """Test that the data checks count files as videos, and the parts that a table cuts from them as segments."""
 
 import re
+import shutil
 import subprocess
 from pathlib import Path
 from typing import Any
@@ -81,6 +82,16 @@ def test_a_dataset_and_its_subset_count_segments(
     for name in ("whole", "part"):
         assert_manifest_counts_segments(layout.manifest_folder(name))
         assert read_dataset(layout, name, [], 1).has_segments
+
+
+def test_a_second_copy_of_a_file_counts_as_one_video(videos: Path, tmp_path: Path) -> None:
+    folder = shutil.copytree(videos, tmp_path / "videos")
+    (folder / "backup").mkdir()
+    shutil.copy(folder / FILES[0], folder / "backup")
+    build(write_segments(tmp_path / "labels.csv", FILES), folder, tmp_path / "manifest")
+
+    findings = {finding.check: finding for finding in read_findings(tmp_path / "manifest")}
+    assert counts(findings["second_files"].count, "video") == [1]
 
 
 def test_fit_counts_segments(videos: Path, tmp_path: Path) -> None:
