@@ -9,7 +9,7 @@ from typing import Annotated, Any, Literal
 from typer import Argument, Option
 
 from flowdistill.cli import common
-from pipeline_lib.artifacts.layout import SCORES, Layout
+from pipeline_lib.artifacts.layout import SCORES
 from pipeline_lib.utils.cpu import cores
 from pipeline_lib.utils.errors import UserError, nearest
 
@@ -305,7 +305,7 @@ def gradcam(
 
 @visualize.command()
 def weights(
-    model: Annotated[str, Argument(help="A trained experiment, imported/NAME, or a .safetensors file.")],
+    model: common.Model,
     output: PlotOutput,
     layer: Annotated[
         list[str] | None, Option(help="Layer to plot, or all. Can be repeated.", show_default="four")
@@ -314,24 +314,13 @@ def weights(
     options: common.WeightsOptions,
 ) -> None:
     """Plot the distribution of a model's convolution weights per temporal offset."""
-    from flowdistill.inference.load import find_weights, locate_run
-    from flowdistill.runs.distill_folder import DistillFolder
-    from pipeline_lib.models.pretrained.importer import find_imported
+    from flowdistill.runs.model_names import locate_network
     from pipeline_lib.report.plots.representations import QUANTILES, read_layers, select_layers, weights_figure
     from pipeline_lib.report.plotting import save_figure
     from pipeline_lib.utils.text import text_table
 
     common.check_output(output, (".png", ".svg"))
-    folder = DistillFolder.find(model)
-    if folder is not None:
-        folder.check_single_network()
-    if model.endswith(".safetensors"):
-        path = Path(model)
-    elif model.startswith("imported/"):
-        path = find_imported(Layout(options.root), model)
-    else:
-        path = find_weights(*locate_run(model, **vars(options)))
-    layers = read_layers(path)
+    layers = read_layers(locate_network(model, **vars(options)))
     save_figure(output, weights_figure(model, select_layers(layers, layer)))
     rows = []
     for entry in layers:

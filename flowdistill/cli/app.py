@@ -10,6 +10,7 @@ from flowdistill.cli import (
     analysis,
     common,
     distill,
+    evaluate,
     fit,
     flow,
     listing,
@@ -29,7 +30,7 @@ app = common.App(add_completion=False, no_args_is_help=True, context_settings={"
 
 _PANELS: dict[str, list[Any]] = {
     "Train on your own videos": [distill.distill, fit.fit, trust.trust],
-    "Use a model": [predict.predict, predict.features, models.export],
+    "Use a model": [predict.predict, evaluate.evaluate, predict.features, models.export],
     "Extract optical flow": [flow.flow],
     "Run the papers' experiments": [
         workflow.run,
@@ -41,7 +42,6 @@ _PANELS: dict[str, list[Any]] = {
     ],
     "Develop and analyze networks": [
         models.train,
-        models.evaluate,
         models.weights,
         analysis.visualize,
         analysis.analyze,

@@ -23,6 +23,7 @@ from flowdistill.inference.limits import WarningSummary
 from flowdistill.inference.prediction import Prediction
 from flowdistill.inference.stream_log import append_results
 from flowdistill.inference.video import without_secrets
+from flowdistill.runs.model_names import is_hub_model
 from pipeline_lib.artifacts.atomic import atomic_path, write_bytes
 from pipeline_lib.artifacts.checksums import digest
 from pipeline_lib.artifacts.job_status import JobStatus, publish, start_job
@@ -127,13 +128,6 @@ def to_result(video: str, prediction: Prediction, top: int | None) -> BatchRecor
     )
 
 
-def load_average(models: Iterable[str], average: Literal["scores", "logits"], options: ModelOptions) -> "Predictor":
-    """Load one model, or several as an ensemble with equal weights."""
-    from flowdistill.inference.load import average_models
-
-    return average_models([options.load(name) for name in models], average)
-
-
 class Classify(BaseModel):
     """The settings of `predict` for video files."""
 
@@ -144,9 +138,15 @@ class Classify(BaseModel):
     num_crops: Literal[1, 3] | None
     top: int | None
 
+    def load(self, options: ModelOptions) -> "Predictor":
+        """Load one model, or several as an ensemble with equal weights."""
+        from flowdistill.inference.load import average_models
+
+        return average_models([options.load(name) for name in self.models], self.average)
+
     def start(self, options: ModelOptions) -> Worker:
         """Load the models."""
-        predictor = load_average(self.models, self.average, options)
+        predictor = self.load(options)
         predictor.check_classifier(self.num_clips, self.num_crops)
         if predictor.finds_events:
             raise UserError(f"{predictor.name} detects events in long recordings. Add --timeline to use it.")
@@ -170,9 +170,7 @@ class Embed(BaseModel):
 
     def start(self, options: ModelOptions) -> Worker:
         """Load the model."""
-        from flowdistill.inference.features import is_backbone
-
-        if is_backbone(self.model):
+        if is_hub_model(self.model):
             raise UserError(
                 f"{self.model} is a Hub backbone, which produces a sequence of features per video. Use -o FOLDER."
             )
@@ -198,9 +196,9 @@ class Extract(BaseModel):
 
     def start(self, options: ModelOptions) -> Worker:
         """Load the models, and check that the output folder has no features from different models or settings."""
-        from flowdistill.inference.features import Extractor, is_backbone
+        from flowdistill.inference.features import Extractor
 
-        models = [self.model if is_backbone(self.model) else options.load(self.model)]
+        models = [self.model if is_hub_model(self.model) else options.load(self.model)]
         if self.flow is not None:
             flow_model = options.load(self.flow)
             if flow_model.adapter.clip_network("--flow").config.modality != "flow":

@@ -50,6 +50,13 @@ OtherRoot = Annotated[
 Target = Annotated[
     str, Argument(help="A target, a folder of `distill`, a paper table, an experiment, or `report` for `select`.")
 ]
+Model = Annotated[
+    str,
+    Argument(
+        help="An output folder of `distill`, `fit` or `export`, a model in one such as d3d/baseline, an experiment, a "
+        "weights file, or a name from `weights list`."
+    ),
+]
 Experiment = Annotated[str, Option(help="An experiment, or a model in a folder of `distill`, such as d3d/baseline.")]
 Protocol = Annotated[str | None, Option(help="Evaluation protocol.", show_default="the experiment's")]
 
@@ -206,7 +213,7 @@ class ReplicateOptions(ResultOptions):
 class WeightsOptions:
     """Options that locate a trained experiment's weights."""
 
-    root: Root = DEFAULT_ROOT
+    root: Annotated[Path | None, Option(help="The output folder of the workflow.", show_default="output")] = None
     split: Annotated[int | None, Option(help="Which split or fold of the model to load.", show_default="1")] = None
     seed: Annotated[int | None, Option(help="Which seed of the model to load.", show_default="0")] = None
 
@@ -219,6 +226,16 @@ class ModelOptions(WeightsOptions):
     plugins: Plugins = None
     threads: Threads = None
     backbone: Backbone = None
+
+    def check_names(self, models: Sequence[str]) -> None:
+        """Raise ``UserError`` if a video has been given as a model, or if none of the models depends on ``--root``."""
+        from pipeline_lib.datasets.matching import VIDEO_SUFFIXES
+
+        if Path(models[0]).suffix.lower() in VIDEO_SUFFIXES:
+            raise UserError(f"{models[0]} is a video. Name the model first, as in `flowdistill predict MODEL VIDEO`.")
+        if self.root and all(Path(name).exists() for name in models):
+            # An experiment takes precedence over a folder of the same name.
+            reject_options(models[0], root=not Layout(self.root).evaluated(Path(models[0]).name, 1, 0))
 
     def load(self, name: str) -> "Predictor":
         """Load a model; see ``flowdistill.load_model``."""

@@ -45,7 +45,7 @@ def distill(
     ] = None,
     init_from: Annotated[
         str | None,
-        Option(help="A name from `weights list`, a checkpoint's path, or `random`.", show_default="the preset's"),
+        Option(help="A network as `predict` names it, another checkpoint, or `random`.", show_default="the preset's"),
     ] = None,
     epochs: Annotated[
         int | None, Option(min=1, help="The number of epochs of the baseline.", show_default="the preset's")
@@ -120,7 +120,7 @@ def distill(
     options = {
         f"{section}.preset": preset,
         f"{section}.model.name": model,
-        f"{section}.init_from": init_from,
+        f"{section}.init_from": init_from and _initial_weights(init_from),
         f"{section}.overrides.epochs": epochs,
         f"{section}.overrides.schedule.lr": lr,
         f"{section}.overrides.global_batch_size": batch_size,
@@ -153,6 +153,20 @@ def distill(
     if flags.is_dry_run:
         return _preview(text, one_run_settings, forwarded)
     return _run(folder, text, one_run_settings, forwarded)
+
+
+def _initial_weights(name: str) -> str:
+    """Convert the value of ``--init-from`` to that of the key ``init_from``."""
+    from flowdistill.runs.model_names import is_published, locate_network
+    from pipeline_lib.config.experiments import IMAGENET, RANDOM
+
+    if name in (RANDOM, IMAGENET) or is_published(name):
+        return name
+    path = Path(name).expanduser().absolute()
+    # A TensorFlow checkpoint is named by its folder, or by the prefix of its files.
+    is_checkpoint = path.is_file() or any(path.glob("*.index")) or Path(f"{path}.index").is_file()
+    # The workflow may have kept a checkpoint that its training has deleted since an earlier call.
+    return str(path if is_checkpoint or path.suffix == ".pt" else locate_network(name).absolute())
 
 
 def _has_test_subset(plan: "Plan") -> bool:

@@ -8,7 +8,7 @@ from typing import Annotated
 from typer import Argument, Option
 
 from flowdistill.cli import common
-from pipeline_lib.artifacts.layout import SCORES, WEIGHTS, Layout
+from pipeline_lib.artifacts.layout import WEIGHTS, Layout
 from pipeline_lib.utils.errors import UserError
 
 logger = logging.getLogger(__name__)
@@ -50,66 +50,8 @@ def train(
         )
 
 
-def evaluate(
-    options: common.ReplicateOptions,
-    protocol: common.Protocol = None,
-    weights: Annotated[
-        Path | None,
-        Option(metavar="FILE", help="A checkpoint of the experiment, to evaluate instead of its final weights."),
-    ] = None,
-) -> None:
-    """Evaluate a trained model, and write scores.h5 and metrics.json.
-
-    With --weights, the training may still be running. The results are then saved under previews/ in the output folder.
-    """
-    from pipeline_lib.orchestration.runtime.invocations import registered_command
-    from pipeline_lib.stages import evaluate as stage
-
-    if weights is not None:
-        _evaluate_checkpoint(options, protocol, weights)
-        return
-
-    replicate = options.replicate
-    spec = replicate.evaluation(options.protocol(protocol))
-    output = options.output or options.layout.evaluation(*spec.path_parts)
-    with registered_command(options.layout, [replicate.weights, *replicate.evaluation_shards], output / SCORES):
-        metrics = stage.run(spec, options.layout.root, output, options.num_workers, options.plan.configuration.tracker)
-    print(stage.describe(metrics))
-
-
-def _evaluate_checkpoint(options: common.ReplicateOptions, protocol: str | None, file: Path) -> None:
-    """Evaluate a checkpoint or a weights file, by default as the split and the seed that it was trained with."""
-    from pipeline_lib.artifacts.checkpoint_files import missing_checkpoint
-    from pipeline_lib.artifacts.provenance import read_metadata
-    from pipeline_lib.evaluation.evaluate import evaluate as evaluate_weights
-    from pipeline_lib.models.io import as_weights_file
-    from pipeline_lib.orchestration.runtime.invocations import registered_command
-    from pipeline_lib.stages.evaluate import describe
-
-    if not file.is_file():
-        raise UserError(f"--weights: {missing_checkpoint(file)}")
-    layout = options.layout
-    with as_weights_file(file) as path:
-        metadata = read_metadata(path) if path.suffix == ".safetensors" else {}
-        if "specification" not in metadata:
-            raise UserError(
-                f"--weights: {file} is not from a training of this project. Evaluate an experiment that has it as "
-                "`init_from`, with `overrides: {steps: 0}`."
-            )
-        options.split = options.split or metadata["specification"]["split"]
-        options.seed = metadata["specification"]["seed"] if options.seed is None else options.seed
-
-        replicate = options.replicate
-        spec = replicate.evaluation(options.protocol(protocol))
-        name = f"step_{metadata['step']:09d}" if "step" in metadata else file.stem
-        output = options.output or layout.preview(*replicate.path_parts, name) / spec.protocol_name
-        with registered_command(layout, replicate.evaluation_shards, output / SCORES):
-            metrics = evaluate_weights(spec, layout.root, output, options.num_workers, path)
-    print(f"{describe(metrics)}\n{output}")
-
-
 def export(
-    model: Annotated[str, Argument(help="A folder of `distill` or `fit`, an experiment, or a .safetensors file.")],
+    model: common.Model,
     output: Annotated[
         Path | None, common.output_option("The export folder. The default is RUN/export, or a folder in ROOT/exports.")
     ] = None,
@@ -128,28 +70,31 @@ def export(
     backbone: common.Backbone = None,
 ) -> None:
     """Export a model and its model card for use without flowdistill."""
-    from flowdistill.inference.load import locate_run
-    from flowdistill.runs.distill_folder import DistillFolder
-    from flowdistill.runs.spec import find_model
-    from flowdistill.runs.trust import check_links
-
     if output is None and Path(model).parent.name == "checkpoints":
         raise UserError(f"A training deletes the folder of {model} when it ends. Choose another with --output.")
     predictor = common.ModelOptions(**vars(options), device="cpu", plugins=plugins, backbone=backbone).load(model)
-    path = Path(model)
-    folder = DistillFolder.find(model)
-    if output is None and folder is not None:
-        # Each model and run gets a folder of its own, so that one export does not replace another.
-        choices = [f"{key}{value}" for key, value in vars(options).items() if isinstance(value, int)]
-        output = folder.path / "_".join(filter(None, ["export", folder.part, *choices]))
-        check_links(output.parent, [output.name])
-    if output is None and (path.is_file() or find_model(path)):
-        output = (path.parent if path.is_file() else path) / "export"
-        check_links(output.parent, [output.name])
-    layout, name, split, seed = locate_run(model, **vars(options))
-    output = output or layout.export(name, split, seed)
+    output = output or _export_folder(model, options)
     names = predictor.export(output, onnx=onnx, pytorch=pytorch)
     print(f"Wrote {', '.join(names)} to {output}. README.md explains how to run the model.")
+
+
+def _export_folder(model: str, options: common.WeightsOptions) -> Path:
+    """Choose a folder for a model's export. Each model has its own, so that one export does not replace another."""
+    from flowdistill.runs.distill_folder import DistillFolder
+    from flowdistill.runs.model_names import locate_model
+    from flowdistill.runs.trust import check_links
+
+    folder = DistillFolder.find(model)
+    file = locate_model(model, **vars(options))
+    if folder is not None:
+        choices = [f"{key}{value}" for key, value in vars(options).items() if isinstance(value, int)]
+        output = folder.path / "_".join(filter(None, ["export", folder.part, *choices]))
+    elif file.is_relative_to(Path(model).expanduser()):
+        output = file.parent / "export"
+    else:
+        return Layout(options.root or common.DEFAULT_ROOT).export(model, options.split or 1, options.seed or 0)
+    check_links(output.parent, [output.name])
+    return output
 
 
 @weights.command("list")

@@ -17,11 +17,12 @@ from pipeline_lib.utils.errors import UserError, counted, first_few
 from pipeline_lib.utils.storage import as_path
 
 if TYPE_CHECKING:
+    from flowdistill.cli.batch import Classify
     from flowdistill.inference.predictor import Predictor
     from flowdistill.inference.timeline import Timeline
     from flowdistill.inference.timeline_files import Writer
 
-_model_option = partial(Option, rich_help_panel="Pretrained models and experiments")
+_ensemble_option = partial(Option, rich_help_panel="Ensembles")
 _clip_option = partial(Option, rich_help_panel="Clips")
 _stream_option = partial(Option, rich_help_panel="Streams")
 _window_option = partial(Option, rich_help_panel="Sliding windows (streams and timelines)")
@@ -33,27 +34,20 @@ Profile = Annotated[
 
 
 def predict(
+    model: common.Model,
     videos: Annotated[
         list[str],
         Argument(
-            help="The model, followed by the videos. The model is an output folder of `distill`, `fit` or `export`, an "
-            "experiment, or a weights file. Omit it if you use --experiment or --weights. Videos can be files, "
-            "folders, globs, s3:// URLs, .txt lists of paths, .csv tables with the columns path and optionally start "
-            "and end, or a single stream: camera:0, rtsp://…, or - for standard input."
+            help="Files, folders, globs, s3:// URLs, .txt lists of paths, .csv tables with the columns path and "
+            "optionally start and end, or a single stream: camera:0, rtsp://…, or - for standard input."
         ),
     ],
-    experiment: Annotated[
-        list[str] | None, _model_option(help="The name of a trained experiment. Repeat the option for an ensemble.")
-    ] = None,
-    weights: Annotated[
-        list[str] | None,
-        _model_option(
-            help="A pretrained model, such as torchvision/r2plus1d_18, or a .safetensors file. Can be repeated."
-        ),
+    average_with: Annotated[
+        list[str] | None, _ensemble_option(metavar="MODEL", help="Another model to average with. Can be repeated.")
     ] = None,
     average: Annotated[
         Literal["scores", "logits"] | None,
-        _model_option(help="Whether an ensemble averages probabilities (scores) or logits.", show_default="scores"),
+        _ensemble_option(help="Whether an ensemble averages probabilities (scores) or logits.", show_default="scores"),
     ] = None,
     clips: Annotated[
         str | None,
@@ -135,77 +129,44 @@ def predict(
 
     Watch a camera: `flowdistill predict run rtsp://host/live -o log.csv`
     """
-    from flowdistill.cli import batch
-    from flowdistill.inference.video import is_camera
+    from flowdistill.cli.batch import Classify
+    from flowdistill.inference.video import check_source, is_camera
 
     outputs = outputs or []
-    models = [*(experiment or ()), *(weights or ())]
-    if not models:
-        run, *videos = videos
-        _check_run(run, videos, options.root)
-        models = [run]
-    _check_sources(videos)
-    common.reject_options("a single model", average=len(models) == 1 and average)
+    models = [model, *(average_with or ())]
+    options.check_names(models)
+    for video in videos:
+        # A camera number would otherwise be reported as a missing file.
+        check_source(video)
+    common.reject_options("a single model", average=not average_with and average)
     _check_positive(every=every, window=window)
     _protect_inputs(models, videos, [*outputs, probabilities])
     num_clips = common.parse_clips(clips) if clips else None
-    load = partial(batch.load_average, models, average or "scores", options)
+    task = Classify(models=models, average=average or "scores", num_clips=num_clips, num_crops=crops, top=top)
 
     has_camera = any(map(is_camera, videos))
     is_stream = has_camera or common.STDIN in videos
-    timeline |= bool(window or every) and not is_stream and not boxes
     common.reject_options("files and pipes", reconnect=not has_camera and reconnect is not None)
+    if is_stream and (timeline or boxes):
+        raise UserError("--timeline and --boxes need video files. To get live predictions for a stream, omit them.")
 
-    if timeline:
-        common.reject_options(
-            "a timeline (--timeline, --window or --every)", top=top, json=as_json, boxes=boxes, profile=profile
-        )
-        if is_stream:
-            raise UserError("--timeline needs video files. To get live predictions for a stream, omit --timeline.")
+    if timeline or ((window or every) and not is_stream and not boxes):
+        mode = "a timeline (--timeline, --window or --every)"
+        common.reject_options(mode, top=top, json=as_json, boxes=boxes, profile=profile)
         settings = {"window": window, "every": every, "num_clips": num_clips, "num_crops": crops}
-        return _write_timelines(load(), videos, outputs, probabilities, threshold, settings)
+        return _write_timelines(task.load(options), videos, outputs, probabilities, threshold, settings)
 
     common.reject_options("predictions without --timeline", threshold=threshold)
-    if probabilities or len(outputs) > 1:
-        raise UserError("--probabilities and a second --output need --timeline.")
-    output = outputs[0] if outputs else None
-    if output:
-        table_suffixes = (".csv",) if is_stream else (".csv", ".parquet", ".json")
-        common.check_output(output, (".mp4",) if boxes else table_suffixes)
-        common.reject_options("--output, because its file extension selects the format", json=as_json)
-
+    output = _single_output(outputs, probabilities, as_json)
     if boxes:
-        if is_stream or len(videos) > 1 or len(models) > 1:
-            raise UserError("--boxes takes exactly one video file and one model.")
-        common.reject_options("--boxes", clips=clips, crops=crops, window=window, json=as_json, profile=profile)
-        common.reject_options(f"--boxes {boxes}", every=boxes.endswith(".csv") and every)
-        return _detect(options.load(models[0]), as_path(videos[0]), boxes, output, every or 1.0, top or 3)
-
+        unused = {"average_with": average_with, "clips": clips, "crops": crops, "window": window}
+        common.reject_options("--boxes", **unused, json=as_json, profile=profile)
+        return _detect(model, options, videos, boxes, output, every, top or 3)
     if is_stream:
-        if len(videos) > 1:
-            raise UserError("A stream cannot be combined with other videos.")
         common.reject_options("a stream", profile=profile)
-        return batch.predict_stream(
-            load(),
-            videos[0],
-            output,
-            top,
-            as_json,
-            every=every,
-            window=window,
-            num_clips=num_clips,
-            num_crops=crops,
-            reconnect=math.inf if reconnect is None else reconnect,
-        )
-
-    if profile and not output:
-        raise UserError("--profile needs --output.")
-
-    task = batch.Classify(models=models, average=average or "scores", num_clips=num_clips, num_crops=crops, top=top)
-    files = batch.expand_clips(videos)
-    if output:
-        return batch.write_results(task, options, files, output, profile)
-    return batch.print_results(batch.iterate_results(task, options, files), as_json)
+        settings = {"window": window, "every": every, "reconnect": math.inf if reconnect is None else reconnect}
+        return _watch(task, options, videos, output, as_json, settings)
+    return _classify(task, options, videos, output, as_json, profile)
 
 
 def _check_positive(**options: float | None) -> None:
@@ -214,30 +175,50 @@ def _check_positive(**options: float | None) -> None:
             raise UserError(f"--{name} {value:g}: expected a positive number.")
 
 
-def _check_sources(videos: Iterable[str]) -> None:
-    """Raise ``UserError`` for a camera number, which would otherwise be reported as a missing file."""
-    from flowdistill.inference.video import check_source
+def _single_output(outputs: Sequence[Path], probabilities: Path | None, as_json: bool) -> Path | None:
+    """Return the only output of a prediction that is not a timeline, if there is one."""
+    if probabilities or len(outputs) > 1:
+        raise UserError("--probabilities and a second --output need --timeline.")
+    common.reject_options("--output, because its file extension selects the format", json=outputs and as_json)
+    return outputs[0] if outputs else None
 
-    for video in videos:
-        check_source(video)
+
+def _classify(
+    task: "Classify",
+    options: common.ModelOptions,
+    videos: Sequence[str],
+    output: Path | None,
+    as_json: bool,
+    profile: Path | None,
+) -> int:
+    """Classify files, and write a table or print the results."""
+    from flowdistill.cli import batch
+
+    if output is None:
+        if profile:
+            raise UserError("--profile needs --output.")
+        return batch.print_results(batch.iterate_results(task, options, batch.expand_clips(videos)), as_json)
+    common.check_output(output, (".csv", ".parquet", ".json"))
+    return batch.write_results(task, options, batch.expand_clips(videos), output, profile)
 
 
-def _check_run(run: str, videos: list[str], root: Path) -> None:
-    from flowdistill.inference.export import ENSEMBLE_FILE
-    from flowdistill.runs.layout import FUSION
-    from pipeline_lib.artifacts.layout import Layout
-    from pipeline_lib.datasets.matching import VIDEO_SUFFIXES
+def _watch(
+    task: "Classify",
+    options: common.ModelOptions,
+    videos: Sequence[str],
+    output: Path | None,
+    as_json: bool,
+    settings: dict[str, Any],
+) -> int:
+    """Classify a stream with the ``settings`` of ``Predictor.stream``."""
+    from flowdistill.cli.batch import predict_stream
 
-    if not videos or Path(run).suffix.lower() in VIDEO_SUFFIXES:
-        raise UserError(
-            "Give a model followed by video files, folders or a stream, as in `predict MODEL VIDEO`. You can also "
-            "select the model with --experiment or --weights."
-        )
-
-    # An experiment takes precedence over a folder of the same name.
-    has_weights = any(Path(run, name).is_file() for name in ("", FUSION, ENSEMBLE_FILE))
-    if has_weights and not Layout(root).evaluated(Path(run).name, 1, 0):
-        common.reject_options(run, root=root != common.DEFAULT_ROOT)
+    if len(videos) > 1:
+        raise UserError("A stream cannot be combined with other videos.")
+    if output:
+        common.check_output(output, (".csv",))
+    settings |= {"num_clips": task.num_clips, "num_crops": task.num_crops}
+    return predict_stream(task.load(options), videos[0], output, task.top, as_json, **settings)
 
 
 def _protect_inputs(models: Sequence[str], videos: Sequence[str], outputs: Iterable[Path | None]) -> None:
@@ -253,22 +234,35 @@ def _protect_inputs(models: Sequence[str], videos: Sequence[str], outputs: Itera
         common.check_output(path, inputs=inputs)
 
 
-def _detect(predictor: "Predictor", video: Path, boxes: str, output: Path | None, every: float, k: int) -> int:
+def _detect(
+    model: str,
+    options: common.ModelOptions,
+    videos: Sequence[str],
+    boxes: str,
+    output: Path | None,
+    every: float | None,
+    top: int,
+) -> int:
+    """Detect the actions in one file, and write an annotated video and a table."""
     from flowdistill.inference.detection import detect_actions
 
+    if len(videos) > 1:
+        raise UserError("--boxes takes exactly one video file.")
+    common.reject_options(f"--boxes {boxes}", every=boxes.endswith(".csv") and every)
+    video = as_path(videos[0])
     output = output or Path(f"{video.stem}_boxes.mp4")
+    common.check_output(output, (".mp4",))
     for path in (output, output.with_suffix(".csv")):
         common.check_output(path, inputs=[video, Path(boxes)])
-    detections = detect_actions(predictor, video, boxes, output, every, k)
+
+    detections = detect_actions(options.load(model), video, boxes, output, every or 1.0, top)
     counts = [len(item.boxes) for item in detections if len(item.boxes)]
     print(f"{output}, {output.with_suffix('.csv')}: {sum(counts)} boxes in {len(counts)} frames")
     return 0
 
 
 def features(
-    model: Annotated[
-        str, Argument(help="A folder of `distill` or `fit`, a trained or pretrained model, or a Hub backbone.")
-    ],
+    model: Annotated[str, Argument(help="A model as `predict` names it, or a backbone on the Hugging Face Hub.")],
     videos: Annotated[list[str], Argument(help="Files, folders, globs, s3:// URLs or .txt lists.")],
     output: Annotated[
         Path,

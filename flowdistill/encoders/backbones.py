@@ -2,11 +2,9 @@
 
 from pathlib import Path
 
-from flowdistill.runs.distill_folder import DistillFolder
-from flowdistill.runs.spec import find_model
+from flowdistill.runs.model_names import is_hub_model, locate_network
 from pipeline_lib.artifacts.checksums import cached_file_digest, digest
 from pipeline_lib.artifacts.fingerprint import PLUGIN_PREFIX, plugin_hashes
-from pipeline_lib.artifacts.layout import WEIGHTS, Layout
 from pipeline_lib.artifacts.plugin_edits import check_unedited
 from pipeline_lib.artifacts.provenance import read_metadata
 from pipeline_lib.config.experiments import IMPORTED
@@ -25,48 +23,17 @@ def is_experiment(backbone: str | Path | None) -> bool:
     return str(backbone).endswith(".safetensors")
 
 
-def is_published(name: str) -> bool:
-    """Return whether a backbone is a name from ``weights list``, rather than a folder or a model on the Hub."""
-    return name.removeprefix(IMPORTED) in SOURCES and not Path(name, "config.json").is_file()
-
-
-def _import_published(name: str) -> Path:
-    """Return the weights file of a name from ``weights list`` in ``./output``, and download it if it is missing."""
-    if SOURCES[name.removeprefix(IMPORTED)].modality == "flow":
-        raise UserError(f"{name} needs optical flow, which `fit` does not compute. Use its publisher's RGB weights.")
-    # The importer loads torch, which is slow.
-    from pipeline_lib.models.pretrained.importer import find_imported
-
-    return find_imported(Layout(Path("output")), name)
-
-
 def _find_weights(name: str) -> Path | None:
     """Return the weights file that ``name`` refers to, or None if it refers to a Hub model or its folder."""
-    if is_published(name):
-        return _import_published(name)
-    path = Path(name).expanduser()
-    if is_experiment(name):
-        if not path.is_file():
-            raise UserError(f"The weights file {name} does not exist.")
-        return path
-    if (path / "config.json").is_file():
+    if is_hub_model(name):
         return None
+    source = SOURCES.get(name.removeprefix(IMPORTED))
+    if source is not None and source.modality == "flow":
+        raise UserError(f"{name} needs optical flow, which `fit` does not compute. Use its publisher's RGB weights.")
 
-    folder = DistillFolder.find(path)
-    if folder is not None:
-        folder.check_single_network()
-        return folder.layout.weights(*folder.replicate())
-
-    candidates = [path / WEIGHTS, path / "1-0" / WEIGHTS, Layout(Path("output")).weights(name, 1, 0)]
-    exported = path / hub.WEIGHTS
-    if exported.is_file() and "format_version" in read_metadata(exported):
-        candidates.insert(0, exported)
-    weights = next((candidate for candidate in candidates if candidate.is_file()), None)
-    if weights is None and name.isidentifier() and not path.exists():
-        raise UserError(
-            f"{name} is neither a folder nor a trained experiment in ./output. Pass the path of an experiment's "
-            f"{WEIGHTS}, or OWNER/NAME for a model on the Hugging Face Hub."
-        )
+    weights = locate_network(name)
+    if not is_experiment(weights):
+        raise UserError(f"A training deletes its checkpoints. Keep one with `flowdistill export {name} -o FOLDER`.")
     return weights
 
 
@@ -74,9 +41,8 @@ def pin_backbone(name: str) -> str:
     """Resolve a backbone to an absolute path or to a fixed revision on the Hub.
 
     Args:
-        name: A Hub model or its folder; an experiment's weights file, run folder or export; the name of an experiment
-            in ``./output``, which selects split 1 and seed 0; or a name from ``weights list``. Only in the last case
-            are weights downloaded.
+        name: A Hub model or its folder, or any name of a single network that ``load_model`` takes. Only published
+            weights are downloaded.
 
     Raises:
         UserError: If the backbone does not exist, or if it is not a network for RGB input.
@@ -87,7 +53,7 @@ def pin_backbone(name: str) -> str:
 
     config = read_metadata(weights).get("config")
     config = config if isinstance(config, dict) else {}
-    if find_model(weights) or not (config.get("sampling") or config.get("two_dimensional")):
+    if not (config.get("sampling") or config.get("two_dimensional")):
         raise UserError(f"{weights} is not a trained experiment. For a timm or transformers model, pass its folder.")
     if config.get("modality") != "rgb":
         raise UserError(f"{name} needs optical flow, which `fit` does not compute. Use its RGB student instead.")

@@ -10,9 +10,10 @@ from typing import Any
 
 import pandas as pd
 
-from flowdistill.encoders.backbones import is_published, pin_backbone
+from flowdistill.encoders.backbones import pin_backbone
 from flowdistill.runs import trust
 from flowdistill.runs.layout import DATAFRAME_PREFIX, FUSION
+from flowdistill.runs.model_names import is_published
 from flowdistill.runs.options import FitOptions, read_options
 from flowdistill.runs.spec import BACKBONE_ALIASES
 from pipeline_lib.artifacts.atomic import write_bytes

@@ -30,6 +30,7 @@ from flowdistill.frames import reader, repeats, silhouettes, views
 from flowdistill.inference import averaging, hmm, limits, prediction, requirements
 from flowdistill.inference.adapters import Adapter, ClipAdapter, EventAdapter, ViewAdapter
 from flowdistill.inference.native import LIBRARIES, NativeExport, export_native, run_script
+from flowdistill.runs.layout import ENSEMBLE_FILE
 from pipeline_lib.artifacts.atomic import publish, unshare, write_bytes
 from pipeline_lib.artifacts.evaluations import was_computed_from
 from pipeline_lib.artifacts.layout import METRICS, Layout
@@ -60,7 +61,6 @@ DATA_FILES = (
     "metrics_and_classes.md.j2",
 )
 
-ENSEMBLE_FILE = "ensemble.json"
 MEMBERS_FOLDER = "members"
 
 TOLERANCE = 1e-3

@@ -25,18 +25,15 @@ from flowdistill.frames.sliding_windows import VideoReader
 from flowdistill.frames.views import STEPS_PER_WINDOW, View, sample_views, slide
 from flowdistill.inference.adapters import Adapter, ClipAdapter, EventAdapter
 from flowdistill.inference.predictor import Predictor
-from flowdistill.runs.distill_folder import DistillFolder
 from pipeline_lib.artifacts.atomic import atomic_path, write_json
 from pipeline_lib.artifacts.checksums import digest
 from pipeline_lib.artifacts.locks import artifact_lock
 from pipeline_lib.artifacts.progress import Progress, hidden_progress
 from pipeline_lib.config.data import FrameFormat
-from pipeline_lib.config.experiments import IMPORTED, PUBLISHERS
 from pipeline_lib.config.registry import streams
 from pipeline_lib.loading.eval_clips import PIXELS_PER_PASS, ProtocolClips
 from pipeline_lib.models.backbone import FrozenBackbone
 from pipeline_lib.models.pretrained.hub import fetch, weights_digest
-from pipeline_lib.models.pretrained.sources import SOURCES
 from pipeline_lib.tasks.base import pooled_features, video_outputs
 from pipeline_lib.utils.device import choose_device
 from pipeline_lib.utils.errors import UserError
@@ -168,16 +165,6 @@ def _append_missing(reader: VideoReader, tracks: Sequence[WindowedModel], stride
     writer.finish({"widths": widths, "seconds": end / fps})
 
 
-def is_backbone(name: str) -> bool:
-    """Return whether ``name`` is a Hugging Face model (on the Hub or in a folder) rather than a ``load_model`` name."""
-    if Path(name).exists() or DistillFolder.find(name):
-        return (Path(name) / "config.json").is_file()
-    # Both Hub models and importable checkpoints can start with `timm/`.
-    if name.startswith("timm/"):
-        return name not in SOURCES
-    return "/" in name and not name.endswith(".safetensors") and not name.startswith((*PUBLISHERS, IMPORTED))
-
-
 def _clip_track(adapter: ClipAdapter, fps: float, span: float) -> WindowedModel:
     """Wrap a clip network so that it yields pooled features per window. Overlapping windows share frames and flow."""
     sampling = adapter.trained.sampling
@@ -252,7 +239,7 @@ class Extractor:
     """Computes features over time with one or more models, and concatenates them.
 
     Args:
-        models: Predictors, or backbone names for which ``is_backbone`` is true.
+        models: Predictors, or backbone names for which ``is_hub_model`` is true.
         stride: The number of video frames between consecutive feature vectors.
         window: Seconds per window, for models that spread their frames over a whole video. The default is the
             ``window`` of a model from ``fit``, or else 1.

@@ -12,20 +12,20 @@ from flowdistill.encoders.backbones import fetch_backbone
 from flowdistill.encoders.fitted_model import FusedModel
 from flowdistill.inference.adapters import ClipAdapter, EventAdapter, ViewAdapter
 from flowdistill.inference.encoder_plugins import load_encoder_plugins
-from flowdistill.inference.export import ENSEMBLE_FILE, MEMBERS_FOLDER, LoadedWeights
+from flowdistill.inference.export import MEMBERS_FOLDER, LoadedWeights
 from flowdistill.inference.predictor import EnsemblePredictor, Predictor
 from flowdistill.runs.distill_folder import DistillFolder
-from flowdistill.runs.layout import FUSION
+from flowdistill.runs.layout import ENSEMBLE_FILE, FUSION
+from flowdistill.runs.model_names import locate_model, main_evaluation, protocol_of, trained_weights
 from flowdistill.runs.options import locate_backbone, run_plugins
 from flowdistill.runs.spec import FusedConfig, find_model, run_layout
-from pipeline_lib.artifacts.checkpoint_files import is_training_checkpoint, missing_checkpoint
-from pipeline_lib.artifacts.evaluations import main_protocols, was_computed_from
+from pipeline_lib.artifacts.evaluations import was_computed_from
 from pipeline_lib.artifacts.fingerprint import PLUGIN_PREFIX
-from pipeline_lib.artifacts.layout import METRICS, SCORES, Layout
+from pipeline_lib.artifacts.layout import METRICS, Layout
 from pipeline_lib.artifacts.plugin_edits import check_unedited
-from pipeline_lib.artifacts.provenance import artifact_digest, read_metadata, read_record, read_weights_file
+from pipeline_lib.artifacts.provenance import artifact_digest, read_metadata, read_weights_file
 from pipeline_lib.config.errors import parsed
-from pipeline_lib.config.experiments import IMPORTED, PUBLISHERS, Averaged, EvalConfig, check_not_imported
+from pipeline_lib.config.experiments import Averaged
 from pipeline_lib.config.inference import EnsembleConfig
 from pipeline_lib.config.models import ModelConfig
 from pipeline_lib.config.registry import plugin_modules
@@ -40,14 +40,13 @@ from pipeline_lib.plugins import list_models, load_plugins
 from pipeline_lib.tasks.files import read_metrics
 from pipeline_lib.utils.device import choose_device
 from pipeline_lib.utils.errors import UserError
-from pipeline_lib.utils.safe_load import parse_json
 
 logger = logging.getLogger(__name__)
 
 
 def load_model(
     name: str | Path,
-    root: str | Path = "output",
+    root: str | Path | None = None,
     *,
     split: int | None = None,
     seed: int | None = None,
@@ -66,7 +65,7 @@ def load_model(
             ``torchvision/r2plus1d_18``, which is downloaded on first use. A folder of ``distill`` stands for its
             default student, and ``FOLDER/baseline`` for another of its models. A warning is logged if that model is
             stale.
-        root: The output root that holds experiments and downloads.
+        root: The output root that holds experiments and downloads. The default is ``output``.
         split: The dataset split of the experiment's run. The default is 1, or the first in a folder of ``distill``.
         seed: The seed of the experiment's run. The default is 0, or the first in a folder of ``distill``.
         device: ``auto``, ``cpu`` or ``cuda``.
@@ -94,73 +93,22 @@ def load_model(
         plugins = plugins or folder.approved_plugins()
         folder.warn_if_stale(split, seed)
 
-    layout, name, split, seed = locate_run(name, root, split, seed)
-    path = Path(name)
-    # An experiment takes precedence over an export folder of the same name.
-    is_experiment = layout.weights(str(name), split, seed).is_file() or layout.evaluated(str(name), split, seed)
-    if (path / FUSION).is_file() and not run_layout(path) and not is_experiment:
-        path /= FUSION
-    is_exported_ensemble = (path / ENSEMBLE_FILE).is_file() and not is_experiment
-    is_file = path.suffix == ".safetensors" or is_training_checkpoint(path)
-    is_pruned = path.suffix == ".pt" and not path.exists()
-    is_pretrained = str(name).startswith((*PUBLISHERS, IMPORTED))
-    fused = find_model(path)
-    if (is_file or is_pretrained or fused or is_exported_ensemble) and (split, seed) != (1, 0):
-        raise UserError(f"split and seed select a run of an experiment; they do not apply to {name}.")
-
-    if fused is not None:
-        load_encoder_plugins(plugins or run_plugins(path))
-        weights = LoadedWeights(fused.absolute(), *read_weights_file(fused))
+    path = locate_model(name, root, split, seed)
+    if find_model(path):
+        load_encoder_plugins(plugins or run_plugins(Path(name)))
+        weights = LoadedWeights(path.absolute(), *read_weights_file(path))
         model = _load_fused_model(weights, backbone, device)
         adapter = EventAdapter if model.config.finds_events else ViewAdapter
-        return Predictor(adapter(model, str(name), run_layout(path), num_threads), num_threads, weights)
+        return Predictor(adapter(model, str(name), run_layout(Path(name)), num_threads), num_threads, weights)
     load_plugins(plugins)
     if backbone is not None:
         raise UserError(f"backbone applies only to a model from `fit`, not to {name}.")
 
-    if is_exported_ensemble:
-        return _load_exported_ensemble(path, device, num_threads)
-    if is_file or is_pruned:
-        if not path.is_file():
-            raise UserError(missing_checkpoint(path) if is_pruned else f"{path} is missing.")
-    elif path.is_file():
-        raise UserError(
-            f"{path} is not a .safetensors file. Convert a third-party checkpoint with `flowdistill "
-            "weights import SOURCE FILE` (docs/models.md); `weights list` shows the sources."
-        )
-    elif is_pretrained:
-        path = find_imported(layout, str(name))
-    else:
-        evaluation = _main_evaluation([metrics.parent for metrics in layout.evaluated(str(name), split, seed)])
-        if evaluation and parse_json((evaluation / METRICS).read_bytes()).get("members"):
-            return _load_ensemble(layout, evaluation, device, num_threads)
-        path = find_weights(layout, str(name), split, seed)
+    if path.name == ENSEMBLE_FILE:
+        return _load_exported_ensemble(path.parent, device, num_threads)
+    if path.name == METRICS:
+        return _load_ensemble(path.parent, device, num_threads)
     return _load_network(path, device, num_threads)
-
-
-def locate_run(name: str | Path, root: str | Path, split: int | None, seed: int | None) -> tuple[Layout, str, int, int]:
-    """Resolve the arguments of ``load_model`` to an output root, the model's name in it, a split and a seed."""
-    folder = DistillFolder.find(name)
-    if folder is None:
-        return Layout(Path(root)), str(name), 1 if split is None else split, seed or 0
-    if Path(root) != Path("output"):
-        raise UserError(f"{folder.path} holds its own results, so another root does not apply. Leave it out.")
-    return folder.layout, *folder.replicate(split, seed)
-
-
-def _protocol_of(evaluation: Path) -> EvalConfig | None:
-    """Read the protocol from the folder of an evaluation. Return None if its scores are gone."""
-    record = read_record(evaluation / SCORES)
-    return parsed(EvalConfig, record["parameters"]["protocol"], str(evaluation)) if record else None
-
-
-def _main_evaluation(evaluations: Sequence[Path], saved: EvalConfig | None = None) -> Path | None:
-    """Select a replicate's evaluation with its first protocol, or else with the protocol ``saved`` in its weights."""
-    for folder in evaluations:
-        layout = Layout.above(folder / METRICS)
-        if layout and main_protocols(layout).get(folder.parent.parent.name) == folder.name:
-            return folder
-    return next((folder for folder in evaluations if saved in (None, _protocol_of(folder))), None)
 
 
 def _load_network(path: Path, device: str, num_threads: int, evaluation: Path | None = None) -> Predictor:
@@ -180,8 +128,8 @@ def _load_network(path: Path, device: str, num_threads: int, evaluation: Path | 
     weights.metadata["training_clips"] = training_clips
 
     # Changing an experiment's protocols does not rewrite its weights.
-    evaluation = evaluation or _main_evaluation(weights.evaluations(), config.protocol)
-    protocol = _protocol_of(evaluation) if evaluation and config.task == "classification" else None
+    evaluation = evaluation or main_evaluation(weights.evaluations(), config.protocol)
+    protocol = protocol_of(evaluation) if evaluation and config.task == "classification" else None
     if protocol and protocol != config.protocol:
         trained = replace(trained, config=config.model_copy(update={"protocol": protocol}))
         weights.metadata["config"]["protocol"] = protocol.model_dump(mode="json")
@@ -202,8 +150,10 @@ def _training_clips(weights: LoadedWeights) -> TrainingClips:
     return summarize_manifest(manifest, spec.get("split", 1)) | ranges if manifest.is_file() else ranges
 
 
-def _load_ensemble(layout: Layout, evaluation: Path, device: str, num_threads: int) -> EnsemblePredictor:
+def _load_ensemble(evaluation: Path, device: str, num_threads: int) -> EnsemblePredictor:
     """Load the ensemble whose evaluation is in the given folder."""
+    layout = Layout.above(evaluation / METRICS)
+    assert layout is not None
     metrics = read_metrics(evaluation / METRICS)
     name = metrics["experiment"]
     all_weights = metrics.get("weights") or [1 / len(metrics["members"])] * len(metrics["members"])
@@ -213,7 +163,7 @@ def _load_ensemble(layout: Layout, evaluation: Path, device: str, num_threads: i
     for member in weights:
         experiment, _, replicate = member.partition("/")
         split, seed = map(int, replicate.split("-"))
-        path = find_weights(layout, experiment, split, seed)
+        path = trained_weights(layout, experiment, split, seed)
         # A member can have other views than the ensemble's protocol, so they come from its own evaluation.
         scores = layout.scores(experiment, split, seed, evaluation.name)
         members.append(_load_network(path, device, num_threads, scores.parent))
@@ -332,39 +282,3 @@ def create_model(
             raise UserError(f"{name} has no pretrained weights. These models do: {', '.join(available)}.")
         initialize(model, find_imported(Layout(Path(root)), name))
     return model
-
-
-def find_weights(layout: Layout, experiment: str, split: int, seed: int) -> Path:
-    """Return the weights file of a trained run.
-
-    Args:
-        layout: The output root.
-        experiment: The experiment's name.
-        split: The dataset split, from 1.
-        seed: The run's seed.
-
-    Raises:
-        UserError: If the run is an ensemble or has not been trained. The message lists what can be loaded.
-    """
-    path = layout.weights(experiment, split, seed)
-    if path.is_file():
-        return path
-
-    check_not_imported(experiment)
-    for metrics in map(read_metrics, layout.evaluated(experiment, split, seed)):
-        if metrics.get("members"):
-            members = ", ".join(metrics["members"])
-            raise UserError(f"{experiment} is an ensemble and has no weights of its own. Its members are {members}.")
-
-    folder = Path(experiment)
-    trained = ", ".join(layout.trained()) or "none"
-    if folder.name != experiment or (folder.is_dir() and not path.parent.parent.is_dir()):
-        problem = "holds no model that this command can use" if folder.is_dir() else "does not exist"
-        raise UserError(
-            f"{experiment} {problem}. Check the path, and that `fit` or `export` has finished. "
-            f"The trained experiments in {layout.root} are: {trained}."
-        )
-    raise UserError(
-        f"{path} is missing: {experiment} {split}-{seed} has not been trained in {layout.root}. If the workflow has "
-        f"another output folder, pass it as --root (root= in Python). Trained experiments in {layout.root}: {trained}."
-    )

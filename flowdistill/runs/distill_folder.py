@@ -20,6 +20,7 @@ from pipeline_lib.config.distillations import DEFAULT_MODEL, ENSEMBLES, PREFIX, 
 from pipeline_lib.config.errors import parsed
 from pipeline_lib.config.merge import read_yaml
 from pipeline_lib.config.relative_paths import absolute_paths, read_config
+from pipeline_lib.models.pretrained.sources import SOURCES
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.paths import absolute_path
 from pipeline_lib.utils.platforms import shell_command
@@ -55,7 +56,9 @@ class DistillFolder:
         path = Path(name)
         if (path / FILE_NAME).is_file():
             return cls(path)
-        if (path.parent / FILE_NAME).is_file() and str(name) != path.name and not path.exists():
+        # Published weights such as d3d/s3dg_k400 stay available next to a folder that is called d3d.
+        is_part = str(name) != path.name and not path.exists() and path.as_posix() not in SOURCES
+        if is_part and (path.parent / FILE_NAME).is_file():
             return cls(path.parent, path.name)
         return None
 

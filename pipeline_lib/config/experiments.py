@@ -71,8 +71,8 @@ def check_not_imported(name: str) -> None:
     """Raise ``UserError`` if ``name`` refers to imported weights instead of a trained experiment."""
     if qualify_weights_name(name).startswith(IMPORTED):
         raise UserError(
-            f"{name} are imported weights, and this takes a trained experiment. `flowdistill predict VIDEO "
-            f"--weights {name}` runs inference with them; an experiment with `init_from: {name}` trains on them."
+            f"{name} are imported weights, and this takes a trained experiment. `flowdistill predict {name} "
+            f"VIDEO` runs inference with them; an experiment with `init_from: {name}` trains on them."
         )
 
 

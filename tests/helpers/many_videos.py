@@ -9,7 +9,7 @@ from pipeline_lib.artifacts.layout import Layout
 
 NUM_VIDEOS = 28
 BAD = "videos/03_bad.mp4"
-PREDICT = ("predict", "videos", "--experiment", "b", "--clips", "1", "--top", "1")
+PREDICT = ("predict", "b", "videos", "--clips", "1", "--top", "1")
 
 
 def make_videos(folder: Path) -> dict[str, tuple[str, float]]:

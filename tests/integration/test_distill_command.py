@@ -121,7 +121,7 @@ def test_a_table_gives_a_student_that_is_deployed_moved_and_updated(folder: Path
 
     flowdistill(elsewhere, "results", "run", "-o", "results.csv")
     assert pd.read_csv(elsewhere / "results.csv", index_col="name").loc["student", "ms_per_video"] > 0
-    assert "run/baseline" in flowdistill(elsewhere, "evaluate", "--experiment", "run", status=2)
+    assert "run/baseline" in flowdistill(elsewhere, "evaluate", "run", status=2)
 
     config = elsewhere / "run/distill.yaml"
     saved = config.read_text()

@@ -121,7 +121,7 @@ def train_across_the_time_limit_and_look_at_a_checkpoint(lab: Lab) -> None:
         # Pausing the training stands in for the hours that a real one takes.
         job = read_job_status(Layout(lab.output), STUDENT)
         os.kill(job.pid, signal.SIGSTOP)
-        lab.flowdistill("evaluate", "--experiment", "d3d_demo", "--weights", new_checkpoints()[-1])
+        lab.flowdistill("evaluate", new_checkpoints()[-1])
         assert list(lab.output.glob("previews/d3d_demo/1-0/step_*/*/metrics.json"))
 
         # Bring the time limit within two minutes. SLURM then wakes the training with SIGCONT, and sends its warning.

@@ -32,7 +32,7 @@ def test_the_example_trains_predicts_and_reruns_after_an_edit(repository: Path, 
     assert '"attention"' in (run / "metrics.jsonl").read_text()
 
     def predict(*options: str) -> subprocess.CompletedProcess[str]:
-        command = project.cli("predict", "data/left_11.mp4", "--experiment", "tiny_attention", "--json", *options)
+        command = project.cli("predict", "tiny_attention", "data/left_11.mp4", "--json", *options)
         return subprocess.run(command, cwd=project.folder, capture_output=True, text=True)
 
     assert len(json.loads(predict("--plugin", "lab/my_lab.py").stdout)["classes"]) == 4

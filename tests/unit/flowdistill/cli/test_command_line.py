@@ -47,8 +47,8 @@ def commands(path: str) -> Iterator[list[str]]:
     yield ["visualize", "compare-flow", path]
     yield ["flow", path, "--output", "flow", "--method", "dis"]
     yield ["weights", "import", "torchvision/s3d", path, "--output", "o.safetensors"]
-    yield ["predict", path, "--weights", path]
-    yield ["predict", path, "--experiment", "x", "--root", path]
+    yield ["predict", path, path]
+    yield ["predict", "x", path, "--root", path]
     yield ["export", "x", "--root", path]
     yield ["job", "motion-strength", "--motion", path, "--output", "o"]
     settings = {
@@ -159,7 +159,7 @@ def test_startup_avoids_heavy_imports(words: list[str], heavy: set[str], reposit
 @pytest.mark.parametrize(
     ("line", "option"),
     [
-        ("predict", "videos"),
+        ("predict run", "videos"),
         ("results demo --confgfile x", "--confgfile"),
         ("gc --intermediates --keep other.yaml", "--keep"),
         ("estimate --profile profiles/slurm --cores 4", "--cores"),

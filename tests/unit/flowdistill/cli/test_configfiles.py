@@ -13,7 +13,7 @@ COMMANDS = [
     ["gc"],
     ["list", "experiments"],
     ["train", "--experiment", "baseline_demo"],
-    ["evaluate", "--experiment", "baseline_demo"],
+    ["evaluate", "baseline_demo"],
 ]
 
 

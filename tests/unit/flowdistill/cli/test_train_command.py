@@ -30,7 +30,7 @@ def test_an_experiment_name_resolves_to_the_same_spec_as_in_the_workflow(
     for stage in ("train", "evaluate"):
         monkeypatch.setattr(f"pipeline_lib.stages.{stage}.run", lambda spec, root, *_, **__: calls.append((spec, root)))
     assert main(["train", "--project", str(repository), "--experiment", "baseline_demo", "--seed", "1"]) == 0
-    assert main(["evaluate", "--project", str(repository), "--experiment", "d3d_demo", "--root", "elsewhere"]) == 0
+    assert main(["evaluate", "--project", str(repository), "d3d_demo", "--root", "elsewhere"]) == 0
     assert calls == [
         (plan.replicate("baseline_demo", 1, 1).training, repository / "output"),
         (plan.replicate("d3d_demo", 1, 0).evaluation("two_clips"), Path("elsewhere")),
@@ -74,7 +74,7 @@ def test_an_invalid_override_is_reported_with_a_hint(repository: Path, setting: 
     ("line", "hint"),
     [
         ("train --experiment d3d_dmo --set recipe.steps=1", "`d3d_demo`"),
-        ("evaluate --experiment d3d_demo --protocol two_clip", "`two_clips`"),
+        ("evaluate d3d_demo --protocol two_clip", "`two_clips`"),
         ("train --experiment d3d_demo --split 4", "splits [1]"),
     ],
 )
@@ -139,7 +139,7 @@ def test_a_trial_does_not_write_to_the_experiment_folder(repository: Path, tmp_p
     assert json.loads((replicate.folder / "specification.json").read_text()) == replicate.training.model_dump(
         mode="json"
     )
-    assert main(["evaluate", *words, "--num-workers", "0"]) == 0
+    assert main(["evaluate", *words[1:], "--num-workers", "0"]) == 0
     (metrics,) = replicate.metrics
     assert json.loads(metrics.read_text())["num_videos"] == 8
     assert main(["train", *words, "--overfit", "0"]) == 2

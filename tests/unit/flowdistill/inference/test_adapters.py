@@ -119,9 +119,9 @@ def test_each_class_of_a_multi_label_model_has_its_own_sigmoid_and_threshold(clo
 
 
 def test_an_ensemble_of_identical_multi_label_models_predicts_what_each_does(clock_model, tmp_path, capsys):
-    weights = ["--weights", str(clock_model(thresholds=(0.1, 0.1)).path)]
+    weights = str(clock_model(thresholds=(0.1, 0.1)).path)
     video = record(tmp_path / "a.mkv", FRAMES[28:44])
-    assert main(["predict", str(video), *weights, *weights, "--average", "logits", "--json"]) == 0
+    assert main(["predict", weights, str(video), "--average-with", weights, "--average", "logits", "--json"]) == 0
     probabilities = [entry["probability"] for entry in json.loads(capsys.readouterr().out)["classes"]]
     np.testing.assert_allclose(probabilities, expit([0.6, -1.2]), atol=0.02)
 

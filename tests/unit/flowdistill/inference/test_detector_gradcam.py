@@ -120,7 +120,7 @@ def video(tmp_path: Path) -> Path:
 
 
 def predict(packed: PackedSet, video: Path, *more: str) -> int:
-    words = ["predict", str(video), "--experiment", "tiny", "--root", str(packed.root)]
+    words = ["predict", "tiny", str(video), "--root", str(packed.root)]
     return main([*words, "--device", "cpu", "--threads", "1", *more])
 
 
@@ -128,7 +128,7 @@ def predict_with_format(packed: PackedSet, video: Path, frame_format: dict[str, 
     tensors, metadata = load_weights(packed.layout.weights("tiny", "1", "0"))
     metadata["config"]["frame_format"] |= frame_format
     save_weights(packed.root / "changed.safetensors", tensors, metadata)
-    return main(["predict", str(video), "--weights", str(packed.root / "changed.safetensors"), *more])
+    return main(["predict", str(packed.root / "changed.safetensors"), str(video), *more])
 
 
 @pytest.mark.slow

@@ -28,7 +28,7 @@ from flowdistill import load_model
 from flowdistill.__main__ import main
 from flowdistill.inference import export
 from flowdistill.inference.export import same_pads, traceable, window_weights
-from flowdistill.inference.load import find_weights
+from flowdistill.runs.model_names import locate_network
 from pipeline_lib.artifacts.checksums import write_checked_json
 from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.artifacts.provenance import read_metadata
@@ -188,7 +188,7 @@ def test_the_error_for_an_ensemble_lists_its_members(tmp_path: Path) -> None:
     layout = Layout(tmp_path)
     write_checked_json(layout.metrics("both", 1, 0, "one"), {"metrics": {}, "members": ["rgb/1-0", "flow/1-0"]})
     with pytest.raises(UserError) as caught:
-        find_weights(layout, "both", 1, 0)
+        locate_network("both", layout.root)
     assert "rgb/1-0, flow/1-0" in str(caught.value)
 
 

@@ -16,7 +16,8 @@ from tiny_backbones import tiny_backbone
 from flowdistill import UserError, load_model
 from flowdistill.__main__ import main
 from flowdistill.frames.sliding_windows import VideoReader
-from flowdistill.inference.features import Extractor, WindowedModel, is_backbone, scan
+from flowdistill.inference.features import Extractor, WindowedModel, scan
+from flowdistill.runs.model_names import is_hub_model
 from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.config.data import FrameFormat
 from pipeline_lib.video.ffmpeg import ffmpeg_executable
@@ -204,6 +205,6 @@ def test_incompatible_settings_are_refused_and_leave_no_files(clock: Path, tmp_p
 
 def test_hub_models_are_distinguished_from_other_models(tmp_path: Path) -> None:
     others = ["student", "runs/a.safetensors", "torchvision/s3d", "imported/mine", str(tmp_path)]
-    assert not any(map(is_backbone, others))
+    assert not any(map(is_hub_model, others))
     (tmp_path / "config.json").touch()
-    assert all(map(is_backbone, ["facebook/dinov2-small", "timm/resnet18.a1_in1k", str(tmp_path)]))
+    assert all(map(is_hub_model, ["facebook/dinov2-small", "timm/resnet18.a1_in1k", str(tmp_path)]))

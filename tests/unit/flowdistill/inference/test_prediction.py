@@ -46,6 +46,7 @@ from pipeline_lib.evaluation.evaluate import load_trained
 from pipeline_lib.loading.eval_clips import ProtocolClips
 from pipeline_lib.loading.index import ClipIndex
 from pipeline_lib.loading.sampling import StoredVideo, crop_positions
+from pipeline_lib.models.io import save_weights
 from pipeline_lib.motion.extract import extract_motion
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.video.content import write_shard_list
@@ -169,10 +170,9 @@ def test_the_command_prints_a_table_or_json(clip: Path, tmp_path: Path, capsys: 
     make_run(layout, flow_training())
     arguments = [
         "predict",
-        str(clip),
-        "--experiment",
         "baseline",
-        "--experiment",
+        str(clip),
+        "--average-with",
         "teacher",
         "--root",
         str(layout.root),
@@ -235,10 +235,10 @@ def test_an_unknown_experiment_and_bad_clips_are_refused(tmp_path: Path, capsys:
     make_run(layout, with_tiny_model(training_spec("baseline")))
     video = tmp_path / "x.mp4"
     video.write_bytes(b"")
-    common = ["predict", str(video), "--root", str(layout.root)]
-    assert main([*common, "--experiment", "absent"]) == 2
+    common = [str(video), "--root", str(layout.root)]
+    assert main(["predict", "absent", *common]) == 2
     assert "baseline/1-0" in capsys.readouterr().err
-    assert main([*common, "--experiment", "baseline", "--clips", "many"]) == 2
+    assert main(["predict", "baseline", *common, "--clips", "many"]) == 2
     assert "--clips many" in capsys.readouterr().err
 
 
@@ -257,7 +257,7 @@ def videos(tmp_path: Path) -> Path:
 
 
 def common(root: Path) -> list[str]:
-    return ["--experiment", "baseline", "--root", str(root), "--device", "cpu"]
+    return ["--root", str(root), "--device", "cpu"]
 
 
 @pytest.mark.slow
@@ -266,7 +266,7 @@ def test_a_non_utf8_file_name_does_not_affect_other_videos(videos: Path, tmp_pat
     make_run(layout, training_spec("baseline"))
     shutil.copy(videos / "a.mkv", os.fsencode(videos) + b"/caf\xe9.mkv")
     for name in ("out.csv", "out.json"):
-        main(["predict", str(videos), *common(layout.root), "--output", str(tmp_path / name)])
+        main(["predict", "baseline", str(videos), *common(layout.root), "--output", str(tmp_path / name)])
         written = (tmp_path / name).read_text()
         assert "caf\\" in written and "b.mkv" in written
 
@@ -278,7 +278,7 @@ def test_one_bad_file_does_not_stop_the_rest_of_a_folder(
     layout = Layout(tmp_path / "output")
     make_run(layout, training_spec("baseline"))
     out = tmp_path / "predictions.csv"
-    assert main(["predict", str(videos), *common(layout.root), "--output", str(out), "--top", "2"]) == 1
+    assert main(["predict", "baseline", str(videos), *common(layout.root), "--output", str(out), "--top", "2"]) == 1
     printed = capsys.readouterr()
     assert "2 done, 1 failed" in printed.out and "bad.mp4: not a video" in printed.err
     lines = list(csv.DictReader(io.StringIO(out.read_text())))
@@ -293,7 +293,7 @@ def test_one_bad_file_does_not_stop_the_rest_of_a_folder(
     as_json = tmp_path / "predictions.json"
     # A file that matches two arguments is evaluated once.
     arguments = [f"{videos}/*.mkv", str(videos / "more"), f"{videos}/*.avi", names[0]]
-    assert main(["predict", *arguments, *common(layout.root), "--output", str(as_json)]) == 1
+    assert main(["predict", "baseline", *arguments, *common(layout.root), "--output", str(as_json)]) == 1
     actual = json.loads(as_json.read_text())
     assert [entry["video"] for entry in actual] == [names[0], names[2], arguments[2]]
     assert actual[0]["classes"][0] == {"label": name, "probability": pytest.approx(probability, abs=1e-6)}
@@ -305,7 +305,18 @@ def test_piped_video_is_evaluated_window_by_window(videos: Path, tmp_path: Path)
     layout = Layout(tmp_path / "output")
     make_run(layout, training_spec("baseline"))
     write_video(frames_of(5, 20, HEIGHT, WIDTH), 25.0, tmp_path / "x.mkv")
-    command = [sys.executable, "-m", "flowdistill", "predict", "-", *common(layout.root), "--every", "0.24", "--json"]
+    command = [
+        sys.executable,
+        "-m",
+        "flowdistill",
+        "predict",
+        "baseline",
+        "-",
+        *common(layout.root),
+        "--every",
+        "0.24",
+        "--json",
+    ]
     with subprocess.Popen(["cat", str(tmp_path / "x.mkv")], stdout=subprocess.PIPE) as camera:
         done = subprocess.run(command, stdin=camera.stdout, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr
@@ -324,25 +335,27 @@ def test_piped_video_is_evaluated_window_by_window(videos: Path, tmp_path: Path)
 
 
 def test_invalid_arguments_are_refused(videos: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    weights = tmp_path / "a.safetensors"
+    save_weights(weights, {"weight": torch.zeros(1)}, {})
     for arguments, message in (
-        ([], "--experiment"),
-        (["--experiment", "a", "--output", "x.txt"], ".parquet"),
-        (["--experiment", "a", "--every", "0"], "--every 0"),
-        (["--experiment", "a", "--every", "2", "--top", "1"], "--top does not apply"),
-        (["--experiment", "a", "--window", "8", "--json"], "--json does not apply"),
-        (["--experiment", "a", "--boxes", "persons", "--crops", "3"], "--crops does not apply"),
-        (["--experiment", "a", "--profile", "slurm"], "--profile needs --output"),
-        (["--experiment", "a", "--average", "logits"], "--average does not apply"),
-        (["--experiment", "a", "--backbone", "folder"], "`fit`"),
-        (["--experiment", "a", "--json", "--output", "x.csv"], "--json"),
-        (["--weights", "torchvision/s3d", "--seed", "1"], "split and seed"),
-        (["--weights", str(tmp_path / "absent.safetensors")], "absent.safetensors is missing"),
-        (["--weights", "imported/mine", "--root", str(tmp_path)], "weights import SOURCE FILE"),
-        (["--weights", "torchvision/r2plus1d", "--root", str(tmp_path)], "torchvision/r2plus1d"),
+        (["video.mp4"], "model first"),
+        (["a", "--output", "x.txt"], ".parquet"),
+        (["a", "--every", "0"], "--every 0"),
+        (["a", "--every", "2", "--top", "1"], "--top does not apply"),
+        (["a", "--window", "8", "--json"], "--json does not apply"),
+        (["a", "--boxes", "persons", "--crops", "3"], "--crops does not apply"),
+        (["a", "--profile", "slurm"], "--profile needs --output"),
+        (["a", "--average", "logits"], "--average does not apply"),
+        ([str(weights), "--backbone", "folder"], "`fit`"),
+        (["a", "--json", "--output", "x.csv"], "--json"),
+        (["torchvision/s3d", "--seed", "1"], "split and seed"),
+        ([str(tmp_path / "absent.safetensors")], "absent.safetensors is missing"),
+        (["imported/mine", "--root", str(tmp_path)], "weights import SOURCE FILE"),
+        (["torchvision/r2plus1d", "--root", str(tmp_path)], "torchvision/r2plus1d"),
     ):
-        assert main(["predict", str(videos), *arguments]) == 2, arguments
+        assert main(["predict", *arguments, str(videos)]) == 2, arguments
         assert message in capsys.readouterr().err
-    assert main(["predict", "-", str(videos), "--experiment", "a"]) == 2
+    assert main(["predict", "a", "-", str(videos)]) == 2
     assert "other videos" in capsys.readouterr().err
 
 

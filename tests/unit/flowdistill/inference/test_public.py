@@ -67,7 +67,7 @@ def test_a_public_network_matches_torchvision(
     torch.testing.assert_close(trainable.state_dict(), public.model.state_dict())
     assert trainable.training and all(parameter.requires_grad for parameter in trainable.parameters())
     write_video(frames, 15.0, tmp_path / "x.mkv")
-    words = ["predict", str(tmp_path / "x.mkv"), "--weights", NAME, "--root", str(root), "--clips", "1"]
+    words = ["predict", NAME, str(tmp_path / "x.mkv"), "--root", str(root), "--clips", "1"]
     assert main([*words, "--device", "cpu"]) == 0
     assert names[int(expected.argmax())] in capsys.readouterr().out.splitlines()[3]
     np.testing.assert_allclose(next(public.stream(frames)).probabilities.sum(), 1.0, atol=1e-6)
@@ -78,7 +78,7 @@ def test_an_offline_download_error_explains_how_to_import_the_weights(
 ) -> None:
     monkeypatch.setattr(availability, "unreachable", lambda host: "no network")
     write_video(frames_of(1, 8, HEIGHT, WIDTH), 25.0, tmp_path / "x.mkv")
-    assert main(["predict", str(tmp_path / "x.mkv"), "--weights", NAME, "--root", str(tmp_path / "output")]) == 2
+    assert main(["predict", NAME, str(tmp_path / "x.mkv"), "--root", str(tmp_path / "output")]) == 2
     message = capsys.readouterr().err
     assert "https://download.pytorch.org" in message and "no network" in message
     assert f"flowdistill weights import {NAME} FILE --root {tmp_path}/output" in message

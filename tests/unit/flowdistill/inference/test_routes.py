@@ -158,7 +158,7 @@ def test_the_pipe_that_the_error_suggests_keeps_the_orientation_and_the_colors(t
 def test_an_interrupted_batch_of_timelines_keeps_its_finished_videos(tmp_path: Path, monkeypatch) -> None:
     monkeypatch.chdir(tmp_path)
     model = meter()
-    monkeypatch.setattr(batch, "load_average", lambda *_: model)
+    monkeypatch.setattr(batch.Classify, "load", lambda *_: model)
     videos = [record(Path(f"{name}.mkv"), flickering(6)).name for name in "abc"]
     command = ["predict", "run", *videos, "--timeline", "--every=0.1", "-o"]
     assert main([*command, "expected.csv"]) == 0

@@ -101,7 +101,7 @@ def test_the_log_of_an_rtsp_camera_survives_an_outage_a_kill_and_a_restart(tmp_p
     source = f"-v fatal -re -f lavfi -i testsrc2=size={WIDTH}x{HEIGHT} -c:v libx264 -tune zerolatency -g 10"
     publish = [ffmpeg_executable(), *source.split(), "-rtsp_transport", "tcp", "-f", "rtsp", url]
     log = tmp_path / "log.csv"
-    predict = [sys.executable, "-m", "flowdistill", "predict", url, "--experiment", "baseline", "--root", tmp_path]
+    predict = [sys.executable, "-m", "flowdistill", "predict", "baseline", url, "--root", tmp_path]
     predict += ["--top", "1", "-o", log]
 
     def wait_for(condition: Callable[[pd.DataFrame], bool]) -> None:
@@ -146,7 +146,7 @@ def test_the_password_of_a_camera_is_never_shown(tmp_path: Path, capfd: pytest.C
     make_run(Layout(tmp_path), training_spec("baseline"))
     address = free_address()
     url = f"rtsp://admin:hunter2@{address}/live?token=hunter2"
-    assert main(["predict", url, "--experiment", "baseline", "--root", str(tmp_path)]) == 2
+    assert main(["predict", "baseline", url, "--root", str(tmp_path)]) == 2
     printed = capfd.readouterr()
     assert f"rtsp://{address}/live" in printed.err and "hunter2" not in printed.err + printed.out
     with pytest.raises(UserError, match="stream") as caught:

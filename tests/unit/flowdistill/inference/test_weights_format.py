@@ -108,6 +108,6 @@ def test_incompatible_files_are_refused_by_every_entry_point(
     ):
         with pytest.raises(UserError, match=rf"mine\.safetensors .*{named}"):
             route()
-    assert main(["predict", "video.mp4", "--weights", str(path)]) == 2
+    assert main(["predict", str(path), "video.mp4"]) == 2
     (line,) = capsys.readouterr().err.splitlines()
     assert str(path) in line

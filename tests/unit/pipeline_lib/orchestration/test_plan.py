@@ -9,8 +9,6 @@ import pytest
 from golden_recipes import trained_names
 from ledger_entries import decide, run_jobs, scheduled
 
-from flowdistill.inference.load import find_weights
-from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.config.experiments import Ensemble
 from pipeline_lib.config.job_specs import ReportSpec
 from pipeline_lib.config.training import MIN_BATCH_SIZE, MIN_SYNC_BN_BATCH_SIZE
@@ -338,12 +336,10 @@ def test_an_unknown_name_in_a_path_gets_a_suggestion(planned: Any) -> None:
         plan.datasets_behind("distil_k400")
 
 
-def test_public_weights_used_as_an_experiment_name_get_a_usage_hint(planned: Any, tmp_path: Path) -> None:
+def test_public_weights_used_as_an_experiment_name_get_a_usage_hint(planned: Any) -> None:
     for name in ("torchvision/r2plus1d_18", "imported/mine"):
-        with pytest.raises(UserError, match=f"predict VIDEO --weights {name}`"):
+        with pytest.raises(UserError, match=f"predict {name} VIDEO`"):
             planned().replicate(name)
-        with pytest.raises(UserError, match=f"predict VIDEO --weights {name}`"):
-            find_weights(Layout(tmp_path), name, 1, 0)
 
 
 @pytest.mark.slow

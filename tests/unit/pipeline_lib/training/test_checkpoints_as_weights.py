@@ -192,12 +192,7 @@ def test_a_checkpoint_is_evaluated_predicts_and_teaches_even_after_it_is_pruned(
 
     configfile = lab.folder / "lab.yaml"
     configfile.write_text(json.dumps(lab.changes(scaled)))
-    assert (
-        main(
-            ["evaluate", "--experiment", "teacher_demo", "--weights", str(checkpoint), "--configfile", str(configfile)]
-        )
-        == 0
-    )
+    assert main(["evaluate", str(checkpoint), "--configfile", str(configfile)]) == 0
     (preview,) = lab.folder.glob("output/previews/teacher_demo/1-1/step_000000002/*/metrics.json")
     assert not (lab.folder / "output/evaluations").exists()
 
