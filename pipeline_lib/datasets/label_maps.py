@@ -2,7 +2,7 @@
 
 import re
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping, Sequence, Set
 from pathlib import Path
 from typing import TypeAlias
 
@@ -130,26 +130,26 @@ def _check_single_column(names: Sequence[str]) -> None:
             raise ValueError("it has more columns than a name and a number")
 
 
-def _distinct_names(names: Mapping[str, str]) -> dict[str, str]:
-    """Add the ID to names that several classes have."""
-    counts = Counter(names.values())
-    return {id: f"{name} ({id})" if counts[name] > 1 else name for id, name in names.items()}
-
-
-def _repeats_error(path: Path, names: Mapping[str, str]) -> UserError:
+def _read_class_names(path: Path, labels: Set[str], notes: LabelNotes) -> dict[str, str]:
+    """Read a label map, and add the ID to each name that several classes have, provided that ``labels`` has all IDs."""
+    names = read_label_map(path)
     repeated = [name for name, count in Counter(names.values()).items() if count > 1]
-    return UserError(f"{path} lists some classes more than once: {first_few(repeated)}. Give each its own name.")
+    if not repeated:
+        return names
+
+    # FineGym has two classes of one name. A line that is repeated by mistake leaves the last number unused.
+    if not names.keys() <= labels:
+        raise UserError(f"{path} lists some classes more than once: {first_few(repeated)}. Give each its own name.")
+    renamed = {id: f"{name} ({id})" for id, name in names.items() if name in repeated}
+    notes.warn("Some classes share a name in the class list, and now include their number: {}.", *renamed.values())
+    return names | renamed
 
 
 def class_list(dataset: DatasetConfig) -> list[str] | None:
     """Return the class names in ``annotations.labels`` in the order of their numbers, or None if it is not set."""
     if not dataset.annotations.get(CLASS_LIST):
         return None
-    path = annotation(dataset, CLASS_LIST)
-    names = read_label_map(path)
-    if names != _distinct_names(names):
-        raise _repeats_error(path, names)
-    return list(names.values())
+    return list(_read_class_names(annotation(dataset, CLASS_LIST), set(), LabelNotes()).values())
 
 
 def name_classes(
@@ -173,31 +173,25 @@ def name_classes(
     if not dataset.annotations.get(CLASS_LIST):
         return list(videos), None
     path = annotation(dataset, CLASS_LIST)
-    given_names = read_label_map(path)
-    names = _distinct_names(given_names)
-    classes = list(names.values())
     labels = {label for video in videos for label in video.labels}
-
-    if names != given_names:
-        # FineGym has two classes of one name. A line that is repeated by mistake leaves the last number unused.
-        if not labels.issuperset(names):
-            raise _repeats_error(path, given_names)
-        renamed = [name for id, name in names.items() if name != given_names[id]]
-        notes.warn("Some classes have the same name in the class list, and now include their number: {}.", *renamed)
+    names = _read_class_names(path, labels, notes)
+    classes = list(names.values())
     if not are_numbers and not labels.isdisjoint(classes):
         return list(videos), classes
-    # One list may give names, while another gives numbers.
-    names_or_numbers = {name: name for name in classes if not name.isdecimal()} | names
 
     for subsets in {video.subsets for video in videos}:
         _check_numbering({label for video in videos if video.subsets == subsets for label in video.labels}, names, path)
-    named = []
-    for video in videos:
-        unknown = [label for label in video.labels if label not in names_or_numbers]
-        reason = f"unknown label: {', '.join(unknown)}" if unknown else ""
-        class_names = tuple(names_or_numbers.get(label, label) for label in video.labels)
-        named.append(video._replace(labels=class_names, reason=video.reason or reason))
-    return named, classes
+    # One list may give names, while another gives numbers.
+    names |= {name: name for name in classes if not name.isdecimal() and name not in names}
+    return [_with_names(video, names) for video in videos], classes
+
+
+def _with_names(video: ListedVideo, names: Mapping[str, str]) -> ListedVideo:
+    """Look up the labels of a video in ``names``, and reject the video if one of them is not there."""
+    unknown = [label for label in video.labels if label not in names]
+    reason = f"unknown label: {', '.join(unknown)}" if unknown else ""
+    labels = tuple(names.get(label, label) for label in video.labels)
+    return video._replace(labels=labels, reason=video.reason or reason)
 
 
 def _check_numbering(numbers: set[str], names: Mapping[str, str], path: Path) -> None:
