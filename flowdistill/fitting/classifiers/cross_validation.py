@@ -39,7 +39,8 @@ class HeadKey(NamedTuple):
 def group_folds(groups: np.ndarray, max_folds: int) -> np.ndarray:
     """Assign each sample to a fold (N,), adding the groups to the smallest fold in order of decreasing size.
 
-    This gives the folds of ``GroupKFold``, but accepts fewer groups than folds and avoids importing scikit-learn.
+    This gives the folds of ``GroupKFold`` in current scikit-learn. Older supported versions order groups of equal size
+    with an unstable sort, so their folds depend on the machine.
     """
     _, indices, sizes = np.unique(groups, return_inverse=True, return_counts=True)
     folds = np.zeros(len(sizes), int)
