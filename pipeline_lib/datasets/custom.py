@@ -24,7 +24,16 @@ from pipeline_lib.datasets.class_map import ClassMap
 from pipeline_lib.datasets.label_checks import refuse_events, refuse_ignored_times, refuse_joined_labels
 from pipeline_lib.datasets.label_maps import class_list, name_by_folders, name_classes
 from pipeline_lib.datasets.label_tables import NO_CLASS, ROLES, LabelTable, parse_span, parse_subset, split_labels
-from pipeline_lib.datasets.matching import VIDEO_SUFFIXES, FileIndex, files_below, is_hidden, split_suffix, video_id
+from pipeline_lib.datasets.matching import (
+    UNKNOWN_FILES,
+    VIDEO_SUFFIXES,
+    FileIndex,
+    files_below,
+    is_hidden,
+    split_suffix,
+    unknown_files,
+    video_id,
+)
 from pipeline_lib.datasets.reserved_labels import UNSCORED
 from pipeline_lib.datasets.schema import TEST, UNLABELED, LabelNotes, ListedVideo, Listing, subset_columns
 from pipeline_lib.datasets.split import group_of
@@ -296,6 +305,8 @@ def _skipped(roots: Sequence[str], chosen: set[str], notes: LabelNotes) -> dict[
                 notes.warn("Videos that are not directly in a class folder are left out: {}.", printable(name))
             else:
                 counts[f"suffix {suffix}" if suffix else "no suffix"] += 1
+        for name in unknown_files(root):
+            notes.warn(UNKNOWN_FILES, printable(name))
     return dict(sorted(counts.items()))
 
 

@@ -290,7 +290,7 @@ class Finding:
         done: What the pipeline did about it.
         advice: What the user can do, or empty.
         examples: A few of the affected videos, groups or classes (see :func:`first_few`).
-        option: The key of a frame format or of an objective that ``advice`` recommends, or empty.
+        option: The key of a frame format, an objective or a dataset that ``advice`` recommends, or empty.
         is_inherited: Whether a subset repeats it from its parent dataset.
         unit: What ``num_videos`` counts, ``video`` or ``segment``.
     """

@@ -2,22 +2,18 @@
 
 import logging
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping, Sequence, Set
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Set
 from dataclasses import asdict, replace
+from functools import partial
 from pathlib import Path
 from statistics import fmean
-from typing import Any
+from typing import Any, NamedTuple
 
 import av
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from pipeline_lib.artifacts.checksums import (
-    CorruptFileError,
-    file_digest,
-    read_checked_json,
-    write_checked_json,
-)
+from pipeline_lib.artifacts.checksums import CorruptFileError, file_digest, read_checked_json, write_checked_json
 from pipeline_lib.artifacts.layout import (
     BOXES,
     KEYFRAMES,
@@ -37,11 +33,7 @@ from pipeline_lib.config.data import DatasetConfig, Filter, check_data
 from pipeline_lib.config.job_specs import ManifestSpec
 from pipeline_lib.config.stage_modules import manifest_modules
 from pipeline_lib.datasets.annotation_files import listed_inputs, read_listing
-from pipeline_lib.datasets.matching import (
-    FileIndex,
-    apply_filter,
-    filter_identity,
-)
+from pipeline_lib.datasets.matching import FileIndex, apply_filter, filter_identity
 from pipeline_lib.datasets.schema import (
     ACCEPTED,
     Finding,
@@ -71,17 +63,16 @@ from pipeline_lib.manifest.steps import (
     group_and_split,
     manifest_columns,
     match_files,
+    outside_findings,
     probe_all,
     rejection_reasons,
     resolve_segments,
     rows_digest,
     shard_entry,
+    shard_index,
     trim_to_middle,
-    unmatched_findings,
 )
-from pipeline_lib.manifest.summarize import (
-    SPLIT as SPLIT_CHECK,
-)
+from pipeline_lib.manifest.summarize import SPLIT as SPLIT_CHECK
 from pipeline_lib.manifest.summarize import (
     check_fraction,
     count_by_subset,
@@ -111,14 +102,13 @@ def _mean_seconds(videos: Sequence[ListedVideo], probes: Mapping[str, Probe]) ->
 
 
 def _shard_lists(
-    videos: Sequence[ListedVideo], columns: Mapping[str, list[Any]], probes: Mapping[str, Probe], dataset: DatasetConfig
+    videos: Sequence[ListedVideo], probes: Mapping[str, Probe], dataset: DatasetConfig
 ) -> Iterator[list[dict[str, Any]]]:
-    """Yield the accepted videos' entries one shard at a time, because all at once would dominate the peak memory."""
-    shards: dict[str, list[ListedVideo]] = {name: [] for name in shard_names(dataset.shards)}
-    for video, shard, status in zip(videos, columns["shard"], columns["status"], strict=True):
-        if status == ACCEPTED:
-            shards[shard].append(video)
-    for members in shards.values():
+    """Yield the videos' entries one shard at a time, because all at once would dominate the peak memory."""
+    shards: list[list[ListedVideo]] = [[] for _ in range(dataset.shards)]
+    for video in videos:
+        shards[shard_index(video.id, dataset.shards)].append(video)
+    for members in shards:
         yield [shard_entry(video, probes[video.path], dataset) for video in members]
 
 
@@ -194,6 +184,114 @@ def _sample_usable(
         factor *= 2
 
 
+def _split(
+    listing: Listing, dataset: DatasetConfig, output: Path, videos: list[ListedVideo], probes: Mapping[str, Probe]
+) -> tuple[list[ListedVideo], SplitOrigin, list[Finding]]:
+    """Split the videos that the annotations give no subset, and then draw the filter's sample from each subset."""
+    videos, origin, findings = group_and_split(listing, videos, listing.drawn, probes, dataset, output)
+    if listing.drawn:
+        unusable = rejection_reasons(videos, probes, dataset)
+        drawn = [video for video in videos if video.id in listing.drawn and video.id not in unusable]
+        findings += uneven_split_findings(drawn, dataset, sample_unit(listing.videos, dataset))
+        videos = _sample(videos, dataset.filter, unusable.keys())
+    return videos, origin, findings
+
+
+class CheckedVideos(NamedTuple):
+    """The content of a manifest.
+
+    Attributes:
+        accepted: The usable videos, with their final groups and subsets.
+        probes: The probes by path.
+        columns: The values of all rows by column name.
+        findings: The results of the data checks.
+        unit: What to call a row, ``video`` or ``segment``.
+        is_flip_safe: Whether a horizontal flip was found to preserve the labels.
+        stats: How many files were found, probed, and known from the cache.
+    """
+
+    accepted: list[ListedVideo]
+    probes: dict[str, Probe]
+    columns: dict[str, list[Any]]
+    findings: list[Finding]
+    unit: str
+    is_flip_safe: bool
+    stats: dict[str, int]
+
+
+def check_videos(
+    name: str,
+    dataset: DatasetConfig,
+    listing: Listing,
+    videos: list[ListedVideo],
+    index: FileIndex,
+    split: Callable[[list[ListedVideo], Mapping[str, Probe]], tuple[list[ListedVideo], SplitOrigin, list[Finding]]],
+    cache_file: Path,
+    num_workers: int,
+) -> CheckedVideos:
+    """Probe, split and check the videos of a manifest. The workflow and ``fit`` differ only in how they split.
+
+    Args:
+        name: The dataset's name, for messages.
+        dataset: The settings of the checks.
+        listing: The annotations.
+        videos: The videos that pass the filter, matched to their files.
+        index: The files in the dataset's folders.
+        split: Gives each video ``dataset.num_splits`` subsets, and returns what ``group_and_split`` does.
+        cache_file: The file that caches the probes.
+        num_workers: Number of processes that probe videos.
+
+    Raises:
+        UserError: If the labels contradict the folders of their videos, or too many videos are unusable.
+    """
+    # This comes before probing, which takes hours for a large dataset.
+    label_findings = check_labels(name, videos, listing.classes)
+    check_recorded_rates(name, videos, dataset)
+
+    if dataset.filter.prefer_usable and not listing.drawn:
+        videos = _sample_usable(videos, index, dataset, cache_file, num_workers)
+    probed, num_cached = probe_all(videos, index, dataset, cache_file, num_workers)
+    probes = dict.fromkeys((video.path for video in videos), Probe()) | probed
+    videos = resolve_segments(videos, probes)
+    usable = {video.id for video in videos} - rejection_reasons(videos, probes, dataset).keys()
+    mismatches = outside_findings(videos, index) + cross_check(listing, videos, usable, probes, index, dataset)
+
+    videos, origin, findings = split(videos, probes)
+    is_flip_safe = False
+    if dataset.format_entry.is_custom:
+        trained = [video for video in videos if video.id in usable and "train" in video.subsets]
+        is_flip_safe, flips = check_flips(labeled_files(trained, probes))
+        if dataset.horizontal_flip == "auto":
+            findings.append(flips)
+
+    if dataset.max_seconds is not None:
+        videos = [trim_to_middle(video, probes[video.path], dataset.max_seconds) for video in videos]
+    reasons = rejection_reasons(videos, probes, dataset)
+    accepted = [video for video in videos if video.id not in reasons]
+    columns = manifest_columns(videos, probes, reasons, dataset)
+    unit = sample_unit(listing.videos, dataset)
+    unmatched = [finding for finding in mismatches if finding.check in ("outside_folders", "unlisted_files")]
+    check_fraction(name, dataset, columns, unit, index.about(), unmatched)
+
+    row_findings = manifest_findings(columns, dataset.num_splits, dataset.has_boxes, origin, unit, listing.skipped)
+    findings += label_findings + filter_findings(dataset.filter, columns) + mismatches
+    findings += footage_findings({video.id: probed[video.path] for video in accepted if video.path in probed})
+    findings = with_unit(row_findings + findings, unit)
+    stats = {"files_found": index.num_files, "probed": len(probed) - num_cached, "cached": num_cached}
+    return CheckedVideos(accepted, probes, columns, findings, unit, is_flip_safe, stats)
+
+
+def write_rows(folder: Path, columns: dict[str, list[Any]], num_splits: int, identity: Any) -> dict[str, Any]:
+    """Write ``manifest.parquet``, and return its digest and its counts for the summary (see :func:`rows_digest`)."""
+    write_table(folder / MANIFEST, pa.table(columns, schema=manifest_schema(num_splits)))
+    return {
+        "digest": rows_digest(columns, num_splits, identity),
+        "status": dict(sorted(Counter(columns["status"]).items())),
+        "subsets": count_by_subset(columns, num_splits),
+        "reasons": {code: len(rows) for code, rows in rows_by_reason(columns["reason"]).items()},
+    }
+
+
 def _parameters(spec: ManifestSpec) -> dict[str, Any]:
     """Return a manifest's provenance parameters. The filter's files enter as digests rather than paths."""
     paths = {"dataset": {"annotations", "videos", "replacements", "filter"}}
@@ -224,20 +322,14 @@ def _write_files(
     for shard, entries in zip(shard_names(dataset.shards), shard_lists, strict=True):
         files.append(output / SHARD_LISTS / f"{shard}.json")
         write_shard_list(files[-1], spec.name, shard, entries)
-    write_table(output / MANIFEST, pa.table(columns, schema=manifest_schema(dataset.num_splits)))
 
     identity = filter_identity(dataset.filter)
-    content = rows_digest(columns, dataset.num_splits, [identity, *digests] if digests else identity)
-    status = dict(sorted(Counter(columns["status"]).items()))
+    summary |= write_rows(output, columns, dataset.num_splits, [identity, *digests] if digests else identity)
     summary |= {
         "dataset": spec.name,
-        "digest": content,
         "num_left_by_filter": len(columns["id"]),
-        "status": status,
-        "subsets": count_by_subset(columns, dataset.num_splits),
-        "reasons": {code: len(rows) for code, rows in rows_by_reason(columns["reason"]).items()},
         "filter": identity,
-        "provenance": stage.record | {"content": content, "counts": status},
+        "provenance": stage.record | {"content": summary["digest"], "counts": summary["status"]},
     }
     write_checked_json(output / SUMMARY, summary)
     stage.finish({"listed": len(columns["id"]), **stats}, files)
@@ -259,44 +351,11 @@ def build_manifest(spec: ManifestSpec, output: Path, num_workers: int) -> dict[s
     dataset = spec.dataset
     with Stage("manifest", manifest_modules(dataset), output / SUMMARY) as stage:
         listing, videos = list_videos(name, dataset)
-        unit = sample_unit(listing.videos, dataset)
         index = file_index(dataset)
         videos = match_files(videos, index, dataset)
-        # This comes before probing, which takes hours for a large dataset.
-        label_findings = check_labels(name, videos, listing.classes)
-        check_recorded_rates(name, videos, dataset)
-
-        cache_file = output / ".probes.jsonl"
-        if dataset.filter.prefer_usable and not listing.drawn:
-            videos = _sample_usable(videos, index, dataset, cache_file, num_workers)
-        probed, num_cached = probe_all(videos, index, dataset, cache_file, num_workers)
-        probes = dict.fromkeys((video.path for video in videos), Probe()) | probed
-        videos = resolve_segments(videos, probes)
-
-        videos, origin, findings = group_and_split(listing, videos, listing.drawn, probes, dataset, output)
-        if listing.drawn:
-            unusable = rejection_reasons(videos, probes, dataset)
-            drawn = [video for video in videos if video.id in listing.drawn and video.id not in unusable]
-            findings += uneven_split_findings(drawn, dataset, unit)
-            videos = _sample(videos, dataset.filter, unusable.keys())
-
-        is_flip_safe = False
-        if dataset.format_entry.is_custom:
-            unusable = rejection_reasons(videos, probes, dataset)
-            trained = [video for video in videos if video.id not in unusable and "train" in video.subsets]
-            is_flip_safe, flips = check_flips(labeled_files(trained, probes))
-            if dataset.horizontal_flip == "auto":
-                findings.append(flips)
-
-        if dataset.max_seconds is not None:
-            videos = [trim_to_middle(video, probes[video.path], dataset.max_seconds) for video in videos]
-        reasons = rejection_reasons(videos, probes, dataset)
-        accepted = [video for video in videos if video.id not in reasons]
-        columns = manifest_columns(videos, probes, reasons, dataset)
-        unmatched = unmatched_findings(listing, videos, index)
-        check_fraction(name, dataset, columns, unit, index.about(), unmatched)
-        findings += unmatched + label_findings + filter_findings(dataset.filter, columns)
-        findings += cross_check(listing, videos, {video.id for video in accepted}, probes, index, dataset)
+        split = partial(_split, listing, dataset, output)
+        checked = check_videos(name, dataset, listing, videos, index, split, output / ".probes.jsonl", num_workers)
+        logger.info(findings_text(sort_findings(checked.findings), f"Data checks of {name}"))
 
         # A manifest is never taken as finished, because the files in the videos' folders may have changed.
         inputs = listed_inputs(listing)
@@ -313,8 +372,8 @@ def build_manifest(spec: ManifestSpec, output: Path, num_workers: int) -> dict[s
         keyframe_counts: dict[str, int] = {}
         if listing.boxes or listing.keyframes:
             timing = {}
-            for video in accepted:
-                probe = probes[video.path]
+            for video in checked.accepted:
+                probe = checked.probes[video.path]
                 timing[video.id] = (
                     max(probe.start_offset, video.start or 0.0),
                     probe.fps or dataset.fps,
@@ -322,28 +381,22 @@ def build_manifest(spec: ManifestSpec, output: Path, num_workers: int) -> dict[s
                 )
             annotations, keyframe_counts = keyframe_tables(listing, timing)
 
-        row_findings = manifest_findings(columns, dataset.num_splits, dataset.has_boxes, origin, unit, listing.skipped)
-        findings += footage_findings({video.id: probed[video.path] for video in accepted if video.path in probed})
-        findings = with_unit(row_findings + findings, unit)
-        logger.info(findings_text(sort_findings(findings), f"Data checks of {name}"))
-
         # Official classes count without a video too, unless the filter is to leave some out.
         official = None if dataset.filter.classes or dataset.filter.largest_classes else listing.classes
         summary = {
             "format": dataset.format,
-            "unit": unit,
+            "unit": checked.unit,
             "num_listed": len(listing.videos),
-            "classes": sorted(official or {label for video in videos for label in video.labels}),
+            "classes": sorted(official or {label for labels in checked.columns["labels"] for label in labels}),
             "annotations": inputs if listing.sources else {},
-            "findings": [asdict(finding) for finding in findings],
-            "is_flip_safe": is_flip_safe,
+            "findings": [asdict(finding) for finding in checked.findings],
+            "is_flip_safe": checked.is_flip_safe,
             "keyframes": keyframe_counts,
             "num_boxes": len(listing.boxes),
-            "mean_seconds": _mean_seconds(accepted, probes),
+            "mean_seconds": _mean_seconds(checked.accepted, checked.probes),
         }
-        stats = {"files_found": index.num_files, "probed": len(probed) - num_cached, "cached": num_cached}
-        shard_lists = _shard_lists(videos, columns, probes, dataset)
-        return _write_files(stage, spec, columns, annotations, shard_lists, summary, stats)
+        shard_lists = _shard_lists(checked.accepted, checked.probes, dataset)
+        return _write_files(stage, spec, checked.columns, annotations, shard_lists, summary, checked.stats)
 
 
 def _with_ids(table: pa.Table, ids: Iterable[str]) -> pa.Table:

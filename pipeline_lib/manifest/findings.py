@@ -193,6 +193,7 @@ class SplitOrigin(NamedTuple):
         is_recorded: Whether it was drawn automatically, and ``split.json`` preserves it for later builds.
         is_official: Whether it is a published dataset's.
         is_checked: Whether groups, file names or scenes could reveal videos of one source.
+        num_pooled: How many of the first splits are folds whose held-out predictions are evaluated together.
     """
 
     summary: str
@@ -201,6 +202,7 @@ class SplitOrigin(NamedTuple):
     is_recorded: bool = False
     is_official: bool = False
     is_checked: bool = True
+    num_pooled: int = 0
 
 
 def _split_finding(columns: Columns, num_splits: int, origin: SplitOrigin, unit: str) -> Finding:
@@ -371,7 +373,6 @@ def manifest_findings(
     origin: SplitOrigin,
     unit: str,
     skipped: Mapping[str, int] | None = None,
-    num_pooled: int = 0,
 ) -> list[Finding]:
     """Check the split, the classes and the rejections, which needs only the manifest's columns.
 
@@ -382,10 +383,9 @@ def manifest_findings(
         origin: How the split was made.
         unit: What to call a row (:func:`sample_unit`).
         skipped: Number of ignored files in the video folders, by reason.
-        num_pooled: How many of the first splits are folds whose held-out predictions are evaluated together.
     """
     findings = [_split_finding(columns, num_splits, origin, unit)]
-    findings += _class_findings(columns, num_splits, num_pooled, unit)
+    findings += _class_findings(columns, num_splits, origin.num_pooled, unit)
 
     multi_label_ids = [id for id, labels in _accepted(columns, "id", "labels") if len(labels) > 1]
     if multi_label_ids and not expects_several:

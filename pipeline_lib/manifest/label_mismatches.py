@@ -3,20 +3,12 @@
 import re
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from copy import deepcopy
 from functools import cache
 from itertools import combinations, permutations
 
 from pipeline_lib.config.data import DatasetConfig
 from pipeline_lib.datasets.annotation_files import DOCUMENT, SUBSET_ALIASES, composed
-from pipeline_lib.datasets.label_checks import warn_about_classes, warn_about_groups
-from pipeline_lib.datasets.matching import (
-    YOUTUBE_ID_LENGTH,
-    FileIndex,
-    match,
-    unlisted_ids,
-    video_stem,
-)
+from pipeline_lib.datasets.matching import YOUTUBE_ID_LENGTH, FileIndex, match, unlisted_ids, video_stem
 from pipeline_lib.datasets.schema import UNLABELED, Finding, ListedVideo, Listing
 from pipeline_lib.manifest.summarize import UNGROUPED
 from pipeline_lib.utils.errors import UserError, counted, first_few
@@ -211,22 +203,23 @@ def check_labels(name: str, videos: Sequence[ListedVideo], classes: Collection[s
     return findings
 
 
-def _subset_findings(listing: Listing, videos: Sequence[ListedVideo], dataset: DatasetConfig) -> Iterator[Finding]:
+def _subset_findings(listing: Listing, videos: Sequence[ListedVideo]) -> Iterator[Finding]:
     """Report videos that no split uses, and videos that are in the folder of a different subset."""
     listed = [video for video in videos if video.id not in listing.drawn]
+    num_splits = len(listing.videos[0].subsets)
     unused = [video.id for video in listed if not any(video.subsets)]
     if unused:
         # The official splits of HMDB51 leave some videos out on purpose.
         yield Finding(
             "no_subset",
-            "warning" if dataset.num_splits == 1 else "info",
+            "warning" if num_splits == 1 else "info",
             "Some listed videos are in no subset.",
             len(unused),
             "They are neither trained on nor evaluated.",
             "To use them, list them under `train` or `validation`.",
             first_few(unused),
         )
-    if dataset.num_splits > 1:
+    if num_splits > 1:
         return
 
     folder_subsets = {}
@@ -368,24 +361,21 @@ def _file_findings(
             "The second file is ignored.",
             "If it is meant to replace the first, add its folder to the dataset's `replacements`.",
             first_few(examples, 3),
+            option="replacements",
         )
     if unlisted:
         found = f"No row of the annotations names {counted(len(unlisted), 'video')} in the dataset's folders."
-        advice = "If they belong to the dataset, add them to the annotations."
+        advice = "If they belong to the dataset, add them to the annotations, or correct the paths there."
         yield Finding("unlisted_files", "warning", found, 0, "They are left out.", advice, first_few(unlisted, 3))
 
 
 def _list_findings(listing: Listing, dataset: DatasetConfig) -> Iterator[Finding]:
     """Report the importer's warnings, and the lines of the class list and of ``filter.ids`` that match no video."""
     labels = {label for video in listing.videos for label in video.labels}
-    notes = deepcopy(listing.notes)
-    warn_about_classes(labels, notes, listing.classes or ())
-    if "group" in notes.columns.values():
-        warn_about_groups({video.group for video in listing.videos if video.group}, notes)
-    for message in notes.messages():
+    for message in listing.notes.messages():
         yield Finding("annotations", "warning", message, 0, "")
 
-    ignored = [column for column, role in notes.columns.items() if column and not role]
+    ignored = [column for column, role in listing.notes.columns.items() if column and not role]
     if ignored:
         advice = "To use one, give it a role in the dataset's `columns`, as in {group: subject}."
         yield Finding("ignored_columns", "info", "Some columns are ignored.", 0, "", advice, first_few(ignored))
@@ -426,14 +416,14 @@ def cross_check(
 
     Args:
         listing: The annotations.
-        videos: The videos that pass the filter, matched to their files.
+        videos: The videos that pass the filter, matched to their files but not split yet.
         usable: The IDs of the accepted videos.
         probes: The probes by path.
         index: The files in the dataset's folders.
         dataset: The dataset's settings.
     """
     accepted = [video for video in videos if video.id in usable]
-    findings = [*_list_findings(listing, dataset), *_subset_findings(listing, accepted, dataset)]
+    findings = [*_list_findings(listing, dataset), *_subset_findings(listing, accepted)]
     findings += _setting_findings(listing, accepted, probes, dataset)
     if not dataset.format_entry.often_pretrimmed:
         findings += _duration_findings(accepted, probes)

@@ -9,18 +9,11 @@ from operator import attrgetter
 from pathlib import Path
 from typing import Any
 
-from pipeline_lib.artifacts.layout import (
-    SPLIT,
-    shard_names,
-)
+from pipeline_lib.artifacts.layout import SPLIT, shard_names
 from pipeline_lib.config.data import DatasetConfig, Filter
 from pipeline_lib.datasets.annotation_files import composed
-from pipeline_lib.datasets.matching import (
-    FileIndex,
-    match,
-    unknown_files,
-    video_stem,
-)
+from pipeline_lib.datasets.label_checks import warn_about_classes, warn_about_groups
+from pipeline_lib.datasets.matching import FileIndex, match, video_stem
 from pipeline_lib.datasets.schema import (
     ACCEPTED,
     MISSING,
@@ -35,15 +28,8 @@ from pipeline_lib.datasets.schema import (
 )
 from pipeline_lib.datasets.split import split_videos
 from pipeline_lib.datasets.table_paths import TableIndex
-from pipeline_lib.manifest.findings import (
-    SplitOrigin,
-    held_out_sizes,
-    sample_unit,
-)
+from pipeline_lib.manifest.findings import SplitOrigin, held_out_sizes, sample_unit
 from pipeline_lib.manifest.groups import Grouping, group_videos
-from pipeline_lib.manifest.summarize import (
-    UNMATCHED,
-)
 from pipeline_lib.utils.errors import UserError, counted, first_few
 from pipeline_lib.utils.platforms import shell_command
 from pipeline_lib.video.content import printable
@@ -206,39 +192,19 @@ def check_recorded_rates(name: str, videos: Iterable[ListedVideo], dataset: Data
         )
 
 
-def unmatched_findings(listing: Listing, videos: Sequence[ListedVideo], index: FileIndex) -> list[Finding]:
-    """Warn if missing videos lie outside the searched folders, or if other files match no row."""
+def outside_findings(videos: Sequence[ListedVideo], index: FileIndex) -> list[Finding]:
+    """Warn if videos count as missing only because they lie outside the searched folders."""
     # The segments of one file count once.
     missing = list(dict.fromkeys(video.names[0] for video in videos if not video.path and not video.reason))
-    if not missing:
-        return []
-
     outside = index.outside_roots(missing) if isinstance(index, TableIndex) else []
-    if outside:
-        folder = os.path.commonpath([path.parent for path in outside if path.anchor == outside[0].anchor])
-        found = f"The searched folders leave out {counted(len(outside), 'existing video')}, such as {outside[0]}."
-        option = shell_command(["--videos", folder])
-        advice = f"Add their folder to the dataset's `videos`, or pass `{option}` if it holds all the videos."
-        return [Finding(UNMATCHED, "warning", printable(found), 0, "They count as missing.", printable(advice))]
-
-    # The files of videos that the filter has dropped do match a row.
-    is_filtered = len(videos) < len(listing.videos)
-    matched = set(match(listing.videos, index) if is_filtered else (video.path for video in videos))
-    files = index.files()
-    if index.folders:
-        matched.update(path.rpartition("/")[0] for path in files)
-    unmatched = [path for path in files if path not in matched]
-    if not unmatched and not index.folders:
-        unmatched = [f"{root}/{name}" for root in index.roots for name in unknown_files(root)]
-    if not unmatched:
+    if not outside:
         return []
 
-    found = (
-        f"No file was found for {counted(len(missing), 'listed video')}, such as {printable(missing[0])}, and no row "
-        f"was found for {counted(len(unmatched), 'file')}, such as {printable(unmatched[0])}."
-    )
-    advice = "If these are the same videos, rename the files or correct the annotations."
-    return [Finding(UNMATCHED, "warning", found, 0, "Both are left out.", advice)]
+    folder = os.path.commonpath([path.parent for path in outside if path.anchor == outside[0].anchor])
+    found = f"The searched folders leave out {counted(len(outside), 'existing video')}, such as {outside[0]}."
+    option = shell_command(["--videos", folder])
+    advice = f"Add their folder to the dataset's `videos`, or pass `{option}` if it holds all the videos."
+    return [Finding("outside_folders", "warning", printable(found), 0, "They count as missing.", printable(advice))]
 
 
 def filter_findings(settings: Filter, columns: Mapping[str, list[Any]]) -> list[Finding]:
@@ -262,10 +228,14 @@ def _with_printable_names(video: ListedVideo) -> ListedVideo:
 
 
 def clean_listing(name: str, listing: Listing, num_splits: int) -> list[ListedVideo]:
-    """Normalize the names of the listed videos, and reject those that are repeated or have no valid label."""
+    """Normalize the names of the listed videos, note odd ones, and reject repeated videos and invalid labels."""
     if not listing.videos:
         raise UserError(f"{name}: the annotations list no video ({', '.join(listing.sources) or 'no file'}).")
     videos = [_with_printable_names(video) for video in listing.videos]
+    warn_about_classes({label for video in videos for label in video.labels}, listing.notes, listing.classes or ())
+    if "group" in listing.notes.columns.values():
+        warn_about_groups({video.group for video in videos if video.group}, listing.notes)
+
     has_negatives = listing.has_negatives or listing.boxes or listing.keyframes
     return reject_unusable(videos, num_splits, listing.classes, needs_label=not has_negatives)
 

@@ -18,9 +18,6 @@ from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.suggestions import suggest
 from pipeline_lib.utils.text import inline_code, text_table
 
-UNMATCHED = "unmatched"
-"""The check that reports missing videos together with files that match no row."""
-
 _SETTINGS = {
     "too short": "min_frames",
     "too small": "min_short_side",
@@ -83,7 +80,7 @@ def check_fraction(
     )
     # A subset inherits this key and cannot set it.
     key = f"datasets.{dataset.subset_of or name}.max_reject_fraction"
-    hints = "".join(f"\n{finding.found} {finding.advice}" for finding in unmatched)
+    hints = "".join(f"\n{finding.message}" for finding in unmatched)
     if accepted and dataset.max_reject_fraction < 1:
         # A small subset that is missing would stay below the threshold.
         for subsets in count_by_subset(columns, dataset.num_splits).values():

@@ -10,21 +10,14 @@ from pathlib import Path
 from flowdistill.fitting.labels.reading import Labels
 from flowdistill.fitting.labels.recording import Recording, is_multi_label, is_partly_scored, overlaps
 from flowdistill.inference.events import Span, subtract_spans, total_seconds
-from pipeline_lib.datasets.label_checks import warn_about_classes, warn_about_groups
-from pipeline_lib.datasets.matching import UNKNOWN_FILES, match, unknown_files
-from pipeline_lib.datasets.reserved_labels import ANNOTATED, BACKGROUND
+from pipeline_lib.datasets.reserved_labels import BACKGROUND
 from pipeline_lib.datasets.schema import TEST, UNLABELED, LabelNotes
 from pipeline_lib.utils.errors import counted, first_few
-from pipeline_lib.video.content import printable
 
 _MAX_CLASSES = 60
 # A background fraction outside this range suggests that the labels were misread.
 _MIN_BACKGROUND = 0.05
 _MAX_BACKGROUND = 0.98
-
-
-def _given_groups(labels: Labels) -> list[str]:
-    return [video.group for video in labels.videos if video.group]
 
 
 def _background_seconds(recordings: Sequence[Recording]) -> float:
@@ -64,15 +57,6 @@ def _warn_of_class_fractions(recordings: Sequence[Recording], notes: LabelNotes)
         )
 
 
-def _unlisted(labels: Labels) -> str:
-    """List the videos in the dataset's folders that its table does not mention."""
-    if labels.dataset.format != "table":
-        return ""
-    files = set(labels.index.files()) - set(match(labels.listing.videos, labels.index))
-    names = sorted(printable(labels.index.relative(file)) for file in files)
-    return f"{counted(len(names), 'video')} that the labels do not name: {first_few(names, 3)}" if names else ""
-
-
 def _multi_label_reason(labels: Labels) -> str:
     """Explain why the dataset is multi-label, or return an empty string if it is not."""
     trained = [recording for recording in labels.recordings if recording.subset != TEST]
@@ -91,12 +75,7 @@ def _multi_label_reason(labels: Labels) -> str:
 def label_warnings(labels: Labels) -> list[str]:
     """List the likely mistakes in the labels."""
     notes = deepcopy(labels.listing.notes)
-    warn_about_classes([*labels.classes, ANNOTATED] if labels.recordings else labels.classes, notes)
-    warn_about_groups(_given_groups(labels), notes)
     _warn_of_class_fractions(labels.recordings, notes)
-    if labels.dataset.format == "folder":
-        for name in unknown_files(labels.dataset.videos[0]):
-            notes.warn(UNKNOWN_FILES, printable(name))
     return notes.messages()
 
 
@@ -131,7 +110,8 @@ def describe_labels(labels: Labels) -> str:
     notes = labels.listing.notes
     noun = "recording" if labels.recordings else "clip"
     source = first_few(labels.listing.sources) or Path(labels.dataset.videos[0]).name
-    groups = [f"{group} ({count})" for group, count in Counter(_given_groups(labels)).most_common()]
+    group_sizes = Counter(video.group for video in labels.videos if video.group)
+    groups = [f"{group} ({count})" for group, count in group_sizes.most_common()]
     subsets = Counter(video.subsets[0] for video in labels.videos)
 
     used = [name if name == role else f"{name} as {role}" for name, role in notes.columns.items() if role]
@@ -142,7 +122,6 @@ def describe_labels(labels: Labels) -> str:
 
     lines = [
         ("Labels", f"{counted(len(labels.videos), noun)} in {source} ({notes.format})"),
-        ("Not used", _unlisted(labels)),
         ("Classes", first_few(_class_sizes(labels), _MAX_CLASSES)),
         ("Columns", ", ".join(used)),
         ("Ignored", ignored),
