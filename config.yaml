@@ -9,6 +9,7 @@ hardware:
   num_threads: 1        # Threads per training job on the CPU. The number is fixed because it affects rounding.
 
 select: [demo]          # The targets `evaluate` and `report` cover these experiments and targets.
+use_released: false     # Set to true to use the authors' checkpoints instead of training on Kinetics (docs/reproduce.md).
 debug_scale: 1.0        # For a quick test, 0.01 trains with 1% of the steps and 1% of the batch size.
 tracker: null           # Set to wandb or mlflow to log there in addition to TensorBoard (docs/training.md).
 plugins: []             # Python files that define your own models, losses or dataset formats (docs/plugins.md).

@@ -33,7 +33,7 @@ plugins:
 nav:
   - Home: [Overview: index.md, install.md, results.md, negative-results.md, method.md, architecture.md]
   - The workflow:
-      - Tutorials: [demo.md, distill.md, cluster.md, plugins.md]
+      - Tutorials: [demo.md, distill.md, reproduce.md, cluster.md, plugins.md]
       - How-to guides: [configuration.md, download.md, flow.md, own-loop.md, snakemake.md, reruns.md, experiments.md, detection.md]
       - Reference: [manifests.md, models.md, model-options.md, training.md, cluster-reference.md, keys.md, tables.md]
   - Your own videos:

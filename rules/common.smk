@@ -13,6 +13,7 @@ from pathlib import Path
 
 from pipeline_lib.config.data import MissingDataError, check_data
 from pipeline_lib.orchestration.jobs import STAGE_RULES, UnknownArtifactError
+from pipeline_lib.orchestration.released import is_left_out
 from pipeline_lib.orchestration.rule_files import rule_names
 from pipeline_lib.orchestration.runtime.lifecycle import exit_on_user_error
 from pipeline_lib.orchestration.reruns import Reruns
@@ -184,9 +185,18 @@ def check_target_data(name):
     try:
         check_data(f"The target {name}", PLAN.datasets_behind(name), CONFIG.datasets)
     except MissingDataError as error:
-        if not set(PLAN.experiments_of(name)) & set(PLAN.names_of_stage("distill")):
-            raise
-        raise UserError(f"{error}\nThe target demo_d3d runs the same D3D chain on synthetic videos, and needs no data.")
+        experiments = PLAN.experiments_of(name)
+        lines = [str(error)]
+        released = PLAN.released
+        remaining = [experiment for experiment in experiments if not is_left_out(released.configuration, experiment)]
+        if not CONFIG.use_released and released.released_weights(*remaining):
+            lines.append(
+                "To use the authors' checkpoints instead of pretraining on Kinetics, set `use_released: true` in your "
+                "configuration (docs/reproduce.md)."
+            )
+        if set(experiments) & set(PLAN.names_of_stage("distill")):
+            lines.append("The target demo_d3d runs the same D3D chain on synthetic videos, and needs no data.")
+        raise UserError("\n".join(lines))
 
 
 def artifacts_of_rules(name, paths, wanted_rules):

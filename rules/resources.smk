@@ -42,7 +42,7 @@ def training_gpus(wildcards):
 def cluster_placement(wildcards):
     """Return a training's rule, and its nodes and GPUs within the profile's limits, or None if it runs on the CPU."""
     replicate = replicate_of(wildcards)
-    rule_name = replicate.trained.stage
+    rule_name = replicate.rule
     placement = FLAGS.resources.limit(rule_name).place(replicate.recipe)
     return rule_name, None if CONFIG.hardware.device == "cpu" else placement
 

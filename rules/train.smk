@@ -93,3 +93,9 @@ use rule train_teacher as finetune with:
     wildcard_constraints:
         experiment=one_of(PLAN.names_of_stage("finetune")),
     priority: 5
+
+
+# Take the weights in `init_from` as they are, to evaluate them or to use them as a teacher.
+use rule train_teacher as load_weights with:
+    wildcard_constraints:
+        experiment=one_of(PLAN.names_of_stage("load_weights")),

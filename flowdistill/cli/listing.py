@@ -121,7 +121,7 @@ def tables(
     config: common.ConfigOptions,
 ) -> None:
     """List the papers' tables and figures, and what you need to reproduce each."""
-    from flowdistill.workflow.paper_tables import counted, metric_names, missing
+    from flowdistill.workflow.paper_tables import counted, metric_names, missing, released_coverage
     from pipeline_lib.utils.text import text_table
 
     plan = config.plan
@@ -132,10 +132,10 @@ def tables(
     selected = {name: all_tables[name] for name in names or all_tables}
 
     if as_json:
-        entries = [
-            {"name": name, **table.model_dump(), "experiments": table.experiments, "missing": list(missing(plan, name))}
-            for name, table in selected.items()
-        ]
+        entries = []
+        for name, table in selected.items():
+            status = {"missing": list(missing(plan, name)), "use_released": released_coverage(plan, name)}
+            entries.append({"name": name, **table.model_dump(), "experiments": table.experiments, **status})
         common.print_json(entries)
     elif names:
         for name, table in selected.items():
@@ -146,14 +146,19 @@ def tables(
                 rows.append([row.label, *values, row.standing()])
             print(f"{name}: {table.source}. {table.description}")
             print(text_table(header, rows, left=(0, len(header) - 1)), *table.notes, sep="\n")
-            print(f"To run it: {'; '.join(missing(plan, name)) or 'nothing is missing'}\n")
+            print(f"To run it: {'; '.join(missing(plan, name)) or 'nothing is missing'}")
+            coverage = released_coverage(plan, name)
+            if coverage and not plan.configuration.use_released:
+                print(f"With --set use_released=true, {coverage} start from the authors' checkpoints.")
+            print()
     else:
         rows = []
         for name, table in selected.items():
             needs = ", ".join(missing(plan, name).values()) or ("nothing" if table.experiments else "")
-            rows.append([name, table.source, counted(table), needs, metric_names(table)])
-        _print_table(("table", "paper", "coverage", "needs", "metrics"), rows)
-        print("\n`flowdistill list tables NAME` shows a table's rows and what you need to run it.")
+            rows.append([name, table.source, counted(table), released_coverage(plan, name), needs, metric_names(table)])
+        _print_table(("table", "paper", "coverage", "use_released", "needs", "metrics"), rows)
+        print("\n`use_released` counts the rows that run without a pretraining if you --set use_released=true.")
+        print("`flowdistill list tables NAME` shows a table's rows and what you need to run it.")
 
 
 @app.command()

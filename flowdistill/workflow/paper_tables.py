@@ -1,7 +1,9 @@
 """Summarize the contents of a table from a paper, and what is still needed to reproduce it."""
 
 from pipeline_lib.config.data import missing_data
+from pipeline_lib.config.experiments import IMPORTED
 from pipeline_lib.config.paper_tables import METRICS, PaperTable
+from pipeline_lib.models.pretrained.sources import SOURCES
 from pipeline_lib.orchestration.plan import Plan
 from pipeline_lib.planning.replicate import with_sources
 from pipeline_lib.utils.errors import UserError
@@ -18,9 +20,12 @@ def missing(plan: Plan, name: str) -> dict[str, str]:
         problems = missing_data(dataset, plan.configuration.datasets[dataset])
         if problems:
             needs[f"dataset {dataset}: {problems[0]}"] = dataset
-    for path in (path for replicate in replicates if not replicate.members for path in replicate.source_weights):
-        if not path.is_file() and plan.layout.root / "imported" in path.parents:
-            needs[f"weights {plan.layout.key(path)} (downloaded automatically)"] = path.stem
+    for name in (name for replicate in replicates if not replicate.members for name in replicate.imported_weights):
+        if not plan.layout.start(name).is_file():
+            source = SOURCES.get(name.removeprefix(IMPORTED))
+            is_automatic = source is None or source.url or source.hub
+            how = "downloaded automatically" if is_automatic else "see `flowdistill weights import`"
+            needs[f"weights {name} ({how})"] = name.rpartition("/")[2]
     return needs
 
 
@@ -29,6 +34,16 @@ def counted(table: PaperTable) -> str:
     reproduced = sum(bool(row.ours or row.command) for row in table.rows)
     quoted = sum(row.quoted is not None for row in table.rows)
     return f"{reproduced} of {len(table.rows) - quoted} rows" + (f", {quoted} quoted" if quoted else "")
+
+
+def released_coverage(plan: Plan, name: str) -> str:
+    """Summarize the rows of a table that ``use_released: true`` runs, or return "" if none uses a checkpoint."""
+    table = plan.released.configuration.tables[name]
+    try:
+        return counted(table).partition(",")[0] if plan.released.released_weights(*table.experiments) else ""
+    except UserError:
+        # `missing` reports the error.
+        return ""
 
 
 def metric_names(table: PaperTable) -> str:

@@ -76,18 +76,29 @@ def check_not_imported(name: str) -> None:
         )
 
 
+class ReleasedCheckpoint(Section):
+    """The checkpoint that a paper's authors have released for an experiment."""
+
+    weights: InitialWeights
+    """The name of published weights, or the path of a checkpoint."""
+    frame_format: str | None = None
+    """The frame format on which it is evaluated, if its authors did not use the experiment's."""
+    recipe: str | None = None
+    """The recipe whose clips it was trained on, if these differ from the experiment's."""
+
+
 class Experiment(Section):
     """A training setup, run once per split and seed."""
 
     # config_loader/load.py resolves and removes these two. They are declared for the schemas.
     extends: str | None = None
-    """Experiment whose settings this one inherits and overrides, except for ``description`` and ``sweep``."""
+    """Experiment whose settings this one inherits and overrides, except ``description``, ``sweep`` and ``released``."""
     sweep: dict[str, list[Any]] = {}
     """Values to try by dotted key, e.g. ``{objective.distill_weight: [1, 10]}``. Makes one experiment per value,
     such as ``NAME_distill_weight_10``, and a target ``NAME`` that compares them."""
     description: str
     stage: Literal["train_teacher", "train_baseline", "pretrain", "distill", "finetune"]
-    """Snakemake rule that runs the training."""
+    """Snakemake rule that runs the training. With ``steps: 0``, the rule is ``load_weights`` instead."""
     dataset: str
     frame_format: str
     modality: Literal["rgb", "flow", "rgb+flow"] = "rgb"
@@ -110,6 +121,8 @@ class Experiment(Section):
     flow_init_from: InitialWeights | None = None
     """With ``rgb+flow``: the initial weights of the flow stream, in any form of ``init_from`` except ``imagenet``. If
     null, the stream is initialized randomly."""
+    released: ReleasedCheckpoint | None = None
+    """The authors' checkpoint, which replaces this experiment's training if ``use_released`` selects it."""
     splits: list[int] = [1]
     seeds: list[NonNegativeInt] = [0]
     train_fraction: PositiveFraction = 1.0

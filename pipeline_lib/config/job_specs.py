@@ -224,6 +224,8 @@ class ReportedExperiment(Section):
     """The experiment that initializes the flow stream."""
     shared_sources: list[str] = []
     """Teachers and initializations of which one replicate serves several seeds of this experiment."""
+    released_weights: list[str] = []
+    """The authors' checkpoints that replace this experiment's training, or one that it depends on."""
     members: list[str] = []
     splits: list[int]
     seeds: list[int]

@@ -7,7 +7,7 @@ from pydantic import model_validator
 
 from pipeline_lib.config.base import Section
 
-Paper = Literal["D3D", "S3D-G", "R(2+1)D", "MoDist"]
+Paper = Literal["D3D", "S3D-G", "R(2+1)D", "MoDist", "I3D"]
 
 METRICS: dict[str, tuple[str, str]] = {
     "video_top1": ("%", "top-1 over videos"),

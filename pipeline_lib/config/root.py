@@ -120,6 +120,12 @@ class Config(Section):
     ``imagenet``: pretrained weights of the model's 2D counterpart. ``random``: train from scratch. You can also
     name published weights or a checkpoint file (docs/models.md).
     """
+    use_released: bool | list[str] = False
+    """Use the authors' checkpoints instead of training on Kinetics (docs/reproduce.md).
+
+    ``true`` replaces every experiment that has a ``released`` checkpoint, and leaves out whatever needs another
+    pretraining. A list replaces only the experiments that it names, and trains the others.
+    """
     resume: dict[Annotated[str, Field(pattern=r"^\w+/\d+-\d+$")], Resume] = {}
     """Runs that continue from a checkpoint although their settings have changed, by ``EXPERIMENT/SPLIT-SEED``.
 
@@ -164,6 +170,15 @@ class Config(Section):
         """Return an experiment's recipe with its overrides, but without ``debug_scale``."""
         recipe = self.recipes[experiment.recipe]
         return Recipe.model_validate(recipe.with_overrides(experiment.overrides)) if experiment.overrides else recipe
+
+    def rule_of(self, name: str) -> str:
+        """Return the Snakemake rule that runs an experiment or ensemble."""
+        entry = self.experiments[name]
+        if isinstance(entry, Experiment) and entry.recipe in self.recipes:
+            steps = entry.overrides.get("steps", self.recipes[entry.recipe].steps)
+            if steps == 0 and not entry.overrides.get("epochs"):
+                return "load_weights"
+        return entry.stage
 
     def named(self) -> dict[str, Target]:
         """Return the targets by name with their tables' experiments added, and each table that has experiments."""

@@ -299,8 +299,8 @@ def footage_findings(videos: Mapping[str, Probe]) -> list[Finding]:
         lambda probe: probe.fps and not 0.9 < probe.fps / median < 1.1 and f"{probe.fps:.4g} fps",
         f"The frame rates range from {rates[0]:.4g} to {rates[-1]:.4g} fps.",
         "`fit` and `distill` compensate for the difference, and so does any frame format with `fps`.",
-        "Check for time-lapse or slow-motion videos." if is_extreme else "Use a frame format with `fps`.",
-        option="" if is_extreme else "fps",
+        "Use a frame format with `fps`.",
+        option="fps",
         level="warning" if is_extreme else "info",
     )
     add(

@@ -418,7 +418,7 @@ def training_cost(plan: Plan, replicate: Replicate, num_replicates: int, speeds:
     gmacs = replicate.objective.passes * _gmacs(replicate) + (_gmacs(replicate.teacher) if replicate.teacher else 0.0)
     num_samples = num_replicates * recipe.num_steps * recipe.global_batch_size
 
-    stage = StageCost("training", replicate.experiment, num_replicates, rule=replicate.trained.stage, recipe=recipe)
+    stage = StageCost("training", replicate.experiment, num_replicates, rule=replicate.rule, recipe=recipe)
     stage.basis = f"{recipe.steps:,} steps × {recipe.global_batch_size} clips × {gmacs:.1f} GMACs"
     stage.sample_bytes = sample_bytes(spec)
 

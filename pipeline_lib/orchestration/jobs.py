@@ -36,6 +36,7 @@ STAGE_RULES = {
     "pretrain": ("pretrain",),
     "student": ("distill",),
     "finetune": ("finetune",),
+    "weights": ("load_weights",),
     "evaluation": ("evaluate_run", "ensemble", "retrieve"),
     "features": ("features",),
 }

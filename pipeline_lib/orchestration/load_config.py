@@ -23,6 +23,7 @@ from pipeline_lib.config.relative_paths import read_config
 from pipeline_lib.config.root import Config
 from pipeline_lib.orchestration.checks.config_references import check_references
 from pipeline_lib.orchestration.distill_targets import add_distill_targets
+from pipeline_lib.orchestration.released import with_released
 from pipeline_lib.orchestration.rule_files import rule_names
 from pipeline_lib.plugins import load_plugins
 from pipeline_lib.utils.caches import PACKAGE
@@ -152,8 +153,8 @@ def _extend(sources: Sources, entries: dict[str, Any], chain: list[str]) -> dict
         raise _error(sources, name, "extends", f"there is no experiment `{parent}`. {nearest(str(parent), entries)}")
     if parent in chain:
         raise _error(sources, name, "extends", f"this is a cycle: {' → '.join([*chain, parent])}.")
-    # The parent's description may name the very settings that the child changes.
-    not_inherited = {"sweep": {}, "description": f"Variant of {parent}"}
+    # The parent's description and checkpoint stand for the very settings that the child changes.
+    not_inherited: dict[str, Any] = {"sweep": {}, "released": None, "description": f"Variant of {parent}"}
     return inherit(_extend(sources, entries, [*chain, parent]) | not_inherited, values)
 
 
@@ -170,7 +171,7 @@ def _sweep(sources: Sources, name: str, base: dict[str, Any], sweep: Any) -> Non
     names = []
     for point in itertools.product(*sweep.values()):
         variant = name
-        values = base
+        values = base | {"released": None}
         settings = []
         for key, value in zip(sweep, point, strict=True):
             variant += sweep_suffix(key, value)
@@ -311,4 +312,6 @@ def validate(sources: Sources, base: Path) -> Config:
         for name, value in dataset.annotations.items():
             if value is not None and WORKFLOW_FOLDER in Path(value).parents:
                 dataset.annotations[name] = str(base.parent / value)
+    if configuration.use_released:
+        configuration = with_released(configuration)
     return configuration.as_trial() if configuration.trial else configuration

@@ -32,6 +32,7 @@ from pipeline_lib.orchestration.checks.config_references import ancestors, check
 from pipeline_lib.orchestration.checks.pretrained import check_starts
 from pipeline_lib.orchestration.fidelity import as_published, differences
 from pipeline_lib.orchestration.load_config import CONFIGURATION_FILE, find_project, load
+from pipeline_lib.orchestration.released import checkpoints_in_use, is_left_out, left_out_note, with_released
 from pipeline_lib.orchestration.sharding import with_shards
 from pipeline_lib.planning.replicate import Replicate, with_sources
 from pipeline_lib.utils.errors import UserError, nearest
@@ -90,7 +91,23 @@ class Plan:
     @cached_property
     def published(self) -> Config:
         """The built-in configuration, with the papers' experiments at full scale and their initial weights."""
-        return as_published(load(self.base)[0])
+        built_in = load(self.base)[0].model_copy(update={"use_released": self.configuration.use_released})
+        return as_published(with_released(built_in))
+
+    @cached_property
+    def released(self) -> "Plan":
+        """The plan of the same configuration with ``use_released: true``."""
+        configuration = with_released(self._given.model_copy(update={"use_released": True}))
+        return Plan(configuration, self.sources, self.base)
+
+    def released_weights(self, *names: str) -> list[str]:
+        """List the checkpoints that ``use_released`` puts behind experiments, including behind their teachers."""
+        checkpoints = {checkpoint.weights for checkpoint in checkpoints_in_use(self.configuration).values()}
+        starts = []
+        for replicate in with_sources(self.replicates(*names)):
+            if isinstance(replicate.entry, Experiment):
+                starts += [replicate.entry.init_from, replicate.entry.flow_init_from]
+        return sorted(start.removeprefix(IMPORTED) for start in checkpoints.intersection(starts))
 
     def in_layout(self, layout: Layout) -> "Plan":
         """Return the plan of the same configuration for the results in another output root, such as a copy."""
@@ -102,7 +119,7 @@ class Plan:
 
     def names_of_stage(self, stage: str) -> list[str]:
         """Return the experiments that the rule with this name runs."""
-        return [name for name, entry in self.configuration.experiments.items() if entry.stage == stage]
+        return [name for name in self.configuration.experiments if self.configuration.rule_of(name) == stage]
 
     @cached_property
     def synthetic_names(self) -> list[str]:
@@ -346,7 +363,12 @@ class Plan:
 
     def datasets_behind(self, name: str) -> list[str]:
         """List the datasets that a target needs, including those of its teachers and ``init_from`` replicates."""
-        replicates = with_sources(self.replicates(*self.experiments_of(name)))
+        experiments = self.experiments_of(name)
+        left_out = [experiment for experiment in experiments if is_left_out(self.configuration, experiment)]
+        if left_out or not experiments:
+            raise UserError(left_out_note(left_out or [name]))
+
+        replicates = with_sources(self.replicates(*experiments))
         names = dict.fromkeys(replicate.experiment for replicate in replicates)
         check_experiments(self.configuration, self.sources, names, compatibility=True)
         check_starts(replicates)
@@ -437,6 +459,7 @@ class Plan:
             "splits": self._numbers(name, "splits"),
             "seeds": self._numbers(name, "seeds"),
             "shared_sources": self._shared_sources(name),
+            "released_weights": self.released_weights(name),
             **{key: getattr(entry, key) for key in ("description", "stage", "protocols")},
         }
 

@@ -94,6 +94,11 @@ class Replicate:
             )
         return entry
 
+    @property
+    def rule(self) -> str:
+        """The name of the Snakemake rule that makes the weights."""
+        return self.configuration.rule_of(self.experiment)
+
     # Result paths
 
     @cached_property

@@ -57,7 +57,15 @@ class Footnotes(dict[str, int]):
         return self.setdefault(text, len(self) + 1)
 
     def mark_deviations(self, result: Result, known: str | None) -> list[int]:
-        """Add a footnote if a result deviates from the paper: as is ``known``, by its config or by unusable videos."""
+        """Add footnotes on a result's released checkpoints, and on its deviations from the paper.
+
+        These are the ``known`` one, those of its configuration, and unusable videos.
+        """
+        marks = []
+        if result.experiment.released_weights:
+            names = " and ".join(result.experiment.released_weights)
+            marks.append(self.mark(f"Uses the authors' {names} instead of a pretraining of our own."))
+
         reasons = [*filter(None, [known]), *result.experiment.differs]
         counts = result.counts
         unusable = counts.get("listed", 0) - counts.get("evaluated", 0)
@@ -65,7 +73,9 @@ class Footnotes(dict[str, int]):
             late_rejects = counts.get("rejected_later", 0)
             detail = f", {late_rejects} of them found by frames or motion" if late_rejects > 0 else ""
             reasons.append(f"{unusable} of {counts['listed']} listed videos could not be evaluated{detail}")
-        return [self.mark(f"Differs from the paper: {'; '.join(reasons)}.")] if reasons else []
+        if reasons:
+            marks.append(self.mark(f"Differs from the paper: {'; '.join(reasons)}."))
+        return marks
 
     def lines(self) -> list[str]:
         """Format the footnotes for the terminal."""
@@ -132,12 +142,30 @@ class ResultRow:
         return self._reported(paper)[1:] + [f"{other.source}: {', '.join(self._reported(other))}" for other in others]
 
     @property
-    def difference(self) -> str:
-        """Our value minus ``reported``."""
+    def _compared(self) -> tuple[MetricColumn, float]:
+        """The column and the value of ``reported``."""
         figures = self.papers[0].figures
         column = next(column for column in self.columns if column.name in figures)
-        difference = column.factor * self.result.mean(column.name) - figures[column.name]
-        return NONE if math.isnan(difference) else signed(difference, decimals(figures[column.name]))
+        return column, figures[column.name]
+
+    @property
+    def difference(self) -> str:
+        """Our value minus ``reported``."""
+        column, reported = self._compared
+        difference = column.factor * self.result.mean(column.name) - reported
+        return NONE if math.isnan(difference) else signed(difference, decimals(reported))
+
+    @property
+    def agreement(self) -> str:
+        """Whether ``reported`` lies in our CI, such as ``inside our 95% CI, 67.1–78.6``."""
+        if not self.papers:
+            return ""
+        column, reported = self._compared
+        interval = self.result.interval(column.name)
+        if not interval:
+            return ""
+        low, high = (column.factor * end for end in interval)
+        return f"{'inside' if low <= reported <= high else 'outside'} our 95% CI, {self.interval(column)}"
 
 
 @dataclass(frozen=True)
@@ -238,6 +266,8 @@ def _table_text(table: Table, sample: str) -> str:
     cells[f"{sample}s"] = [str(row.result.num_videos) for row in rows]
     if table.has_paper:
         cells["paper"] = [with_marks(row.reported, row.paper_marks) for row in rows]
+    if any(row.agreement for row in rows):
+        cells["which is"] = [row.agreement for row in rows]
     manifests = ", ".join(f"manifest {name[:12]}" for name in table.manifests)
     unit = "percent; " if table.columns[0].unit == "%" else ""
     title = f"{table.dataset}, protocol {table.protocol} ({unit}{manifests})"

@@ -52,7 +52,7 @@ def plan_job(jobs: JobContext, wildcards: Mapping[str, str]) -> JobPlan:
         parts=parts,
         modules=stage_modules.training_modules(spec),
         files={label: str(path) for label, path in backbone_files(spec.model).items()},
-        rule=spec.stage,
+        rule=replicate.rule,
     )
 
 

@@ -66,4 +66,5 @@ set-resources:
   distill: *training
   # MoDist's batches of 1,024 videos wait in shared and in pinned memory (`flowdistill estimate` shows what a job needs).
   pretrain: {<<: *training, mem_mb: "max(32000, 3500 * threads)"}
+  load_weights: {max_gres: "gpu:1"}           # an experiment without training steps
   finetune: {max_gres: "gpu:1", threads_per_gpu: 16, mem_mb: 64000, runtime: "480 * min(attempt, 3)", launcher: torchrun.sh}

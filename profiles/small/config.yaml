@@ -66,3 +66,4 @@ set-resources:
   distill: *training
   pretrain: {<<: *training, mem_mb: 48000}
   finetune: *training
+  load_weights: {max_gres: "gpu:1"}           # an experiment without training steps

@@ -9,7 +9,7 @@ from pipeline_lib.orchestration.plan import Plan
 from pipeline_lib.planning.replicate import Replicate, with_sources
 from pipeline_lib.training.optimizers import learning_rate
 
-PAPERS = {"D3D": "d3d", "S3D-G": "s3dg", "R(2+1)D": "r2plus1d", "MoDist": "modist"}
+PAPERS = {"D3D": "d3d", "S3D-G": "s3dg", "R(2+1)D": "r2plus1d", "MoDist": "modist", "I3D": "i3d"}
 
 
 def trained_names(plan: Plan) -> list[str]:

@@ -148,7 +148,7 @@ def test_a_public_network_is_evaluated_without_training_on_a_validation_only_dat
     command = [sys.executable, "-m", "flowdistill", "weights", "import", "torchvision/r3d_18", "mine.pth"]
     subprocess.run(command, cwd=public.folder, check=True, capture_output=True)
     outcome = public.succeed("as_published")
-    assert outcome.jobs["train_baseline"] == 1 and outcome.jobs["extract_motion"] == 0
+    assert outcome.jobs["load_weights"] == 1 and outcome.jobs["extract_motion"] == 0
     weights = public.output / "experiments/as_published/1-0/weights.safetensors"
     imported, evaluated = load_file(public.output / "imported/torchvision/r3d_18.safetensors"), load_file(weights)
     assert imported.keys() == evaluated.keys() and all(

@@ -110,11 +110,12 @@ def test_the_workflow_evaluates_the_checkpoints_folder_as_predict_does(release, 
     rows = [f"{name},{label}" for name, label in CLIPS.items()]
     (tmp_path / "clips.csv").write_text("\n".join(["path,label", *rows]))
     dataset = {"format": "table", "annotations": {"validation": str(tmp_path / "clips.csv")}, "num_shards": 1}
-    experiment = {"dataset": "clips", "init_from": str(release), "protocols": ["whole_video"]}
+    experiment = {"dataset": "clips", "released": {"weights": str(release)}, "protocols": ["whole_video"]}
     config = {
         "datasets": {"clips": dataset | {"videos": [str(media / "clips")]}},
         "frame_formats": {"short256_25fps": {"jpeg_quality": 95}},
-        "experiments": {"i3d": {"extends": "released_i3d_rgb_k400", "description": "I3D"} | experiment},
+        "experiments": {"i3d": {"extends": "i3d_scratch_k400"} | experiment},
+        "use_released": True,
     }
     project = project_with(config, repository, tmp_path / "project")
     evaluation = "output/evaluations/i3d/1-0/whole_video"

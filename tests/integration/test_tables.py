@@ -16,8 +16,6 @@ pytestmark = pytest.mark.slow
 
 REPOSITORY = Path(__file__).resolve().parents[2]
 TABLES = {name: table for name, table in load_plan(REPOSITORY).configuration.tables.items() if table.experiments}
-# This table trains nothing and needs the authors' checkpoints. test_released_checkpoints.py covers it.
-del TABLES["released_k400"]
 QUICK = ["s3dg_table2"]
 
 
@@ -52,6 +50,6 @@ def test_one_table_runs_through_to_its_report(media: Path, tmp_path: Path) -> No
 @pytest.mark.soak
 @pytest.mark.media
 @pytest.mark.timeout(7200)
-@pytest.mark.parametrize("paper", ["D3D", "S3D-G", "R(2+1)D", "MoDist"])
+@pytest.mark.parametrize("paper", ["D3D", "S3D-G", "R(2+1)D", "MoDist", "I3D"])
 def test_every_table_runs_through_to_its_report(media: Path, tmp_path: Path, paper: str) -> None:
     run(media, tmp_path, [name for name, table in TABLES.items() if table.paper == paper])

@@ -16,12 +16,14 @@ teacher_k400:
   dataset: kinetics400
   modality: flow
   motion: tvl1
+  released: {weights: d3d/s3dg_kinetics_400_flow}
 
 baseline_k400:
   <<: *s3dg
   description: S3D-G spatial stream on Kinetics-400
   stage: train_baseline
   dataset: kinetics400
+  released: {weights: d3d/s3dg_kinetics_400_rgb}
 
 d3d_k400:
   <<: *s3dg
@@ -30,6 +32,7 @@ d3d_k400:
   dataset: kinetics400
   teacher: teacher_k400
   objective: {name: distillation, endpoint: logits, distill_weight: 1.0}   # λ = 1 (section 5.3)
+  released: {weights: d3d/d3d_kinetics_400}
 
 two_stream_k400:
   description: S3D-G two-stream on Kinetics-400
@@ -48,12 +51,14 @@ teacher_k600:
   dataset: kinetics600
   modality: flow
   motion: tvl1
+  released: {weights: d3d/s3dg_kinetics_600_flow}
 
 baseline_k600:
   <<: *s3dg
   description: S3D-G spatial stream on Kinetics-600
   stage: train_baseline
   dataset: kinetics600
+  released: {weights: d3d/s3dg_kinetics_600_rgb}
 
 d3d_k600:
   <<: *s3dg
@@ -62,6 +67,7 @@ d3d_k600:
   dataset: kinetics600
   teacher: teacher_k600
   objective: {name: distillation, endpoint: logits, distill_weight: 1.0}
+  released: {weights: d3d/d3d_kinetics_600}
 
 two_stream_k600:
   description: S3D-G two-stream on Kinetics-600

@@ -76,6 +76,7 @@ _pretrain: &pretrain
 modist_k400:
   <<: *pretrain
   description: MoDist on Kinetics-400, 600 epochs
+  released: {weights: maclr/slow_r50}
 
 modist_r18_k400:
   <<: *pretrain
@@ -364,6 +365,7 @@ slow_r50_k400:
   model: {name: slow_r50}
   recipe: slow_r50
   protocols: [thirty_views]
+  released: {weights: pyslowfast/slow_r50}
 
 supervised_ssv2_full:
   <<: *ssv2

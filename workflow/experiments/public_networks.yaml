@@ -52,35 +52,3 @@ public_swin3d_t:
   init_from: torchvision/swin3d_t
   overrides: {sampling: {num_frames: 32, fps: 15.0, short_side: [256, 256], crop: 224}}
   protocols: [twelve_clips]
-
-# The checkpoints of D3D's and I3D's authors, with their papers' protocol (the table released_k400).
-_released: &released
-  <<: *public
-  frame_format: square256_25fps
-  model: {name: s3dg_slim}
-  overrides: {sampling: {num_frames: 64, resize: [256, 256], short_side: null, crop: 224}}   # S3D-G, section 3.2
-  protocols: [all_frames_250]
-_released_i3d: &released_i3d
-  <<: *released
-  frame_format: short256_25fps
-  model: {name: i3d}
-  overrides: {sampling: {num_frames: 64, short_side: [256, 256], crop: 224}}   # README.md of google-deepmind/kinetics-i3d
-_flow: &flow {stage: train_teacher, modality: flow, motion: tvl1}
-
-released_d3d_k400: {<<: *released, description: "D3D as released", init_from: d3d/d3d_kinetics_400}
-released_rgb_k400: {<<: *released, description: "S3D-G's spatial stream as released", init_from: d3d/s3dg_kinetics_400_rgb}
-released_flow_k400:
-  {<<: [*flow, *released], description: "S3D-G's temporal stream as released", init_from: d3d/s3dg_kinetics_400_flow}
-released_i3d_rgb_k400: {<<: *released_i3d, description: "I3D's spatial stream as released", init_from: deepmind/i3d_rgb_imagenet}
-released_i3d_flow_k400:
-  {<<: [*flow, *released_i3d], description: "I3D's temporal stream as released", init_from: deepmind/i3d_flow_imagenet}
-
-released_two_stream_k400:
-  {description: "S3D-G two-stream as released", members: [released_rgb_k400, released_flow_k400], protocols: [all_frames_250]}
-released_d3d_s3dg_k400:
-  {description: "D3D + S3D-G as released", members: [released_d3d_k400, released_rgb_k400], protocols: [all_frames_250]}
-released_i3d_two_stream_k400:
-  description: I3D two-stream as released
-  members: [released_i3d_rgb_k400, released_i3d_flow_k400]
-  average: logits
-  protocols: [all_frames_250]

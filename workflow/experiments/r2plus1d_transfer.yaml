@@ -68,6 +68,7 @@ r2plus1d_34_rgb_sports1m_k400:
   frame_format: short128_15fps
   recipe: r2plus1d_finetune
   init_from: r2plus1d_34_32f_rgb_sports1m
+  released: {weights: vmz/r2plus1d_34_sports1m}
 
 r2plus1d_34_flow_sports1m_k400:
   <<: *tuned

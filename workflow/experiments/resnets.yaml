@@ -81,6 +81,7 @@ r2plus1d_34_rgb_k400:
   model: {name: r2plus1d_34}
   overrides: {sampling: {num_frames: 32}}
   protocols: [hundred_clips, ten_clips]
+  released: {weights: vmz/r2plus1d_34}
 
 r2plus1d_34_flow_k400:
   <<: *resnet

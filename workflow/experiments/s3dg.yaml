@@ -22,6 +22,7 @@ i3d_rgb_k400:
   description: "I3D, spatial stream"
   model: {name: i3d}
   protocols: [all_frames_250, all_frames_250_reversed]
+  released: {weights: deepmind/i3d_rgb_imagenet, frame_format: short256_25fps, recipe: i3d_rgb}   # DeepMind keeps the aspect ratio
 
 i2d_k400:
   <<: *kinetics
@@ -44,6 +45,7 @@ i3d_flow_k400:
   <<: *flow
   description: "I3D, temporal stream"
   model: {name: i3d}
+  released: {weights: deepmind/i3d_flow_imagenet, frame_format: short256_25fps, recipe: i3d_flow}
 
 s3dg_flow_k400:
   <<: *flow
@@ -57,6 +59,7 @@ i3d_rgb_own_recipe_k400:
   model: {name: i3d}
   frame_format: short256_25fps
   recipe: i3d_rgb
+  released: {weights: deepmind/i3d_rgb_imagenet}
 
 i3d_flow_own_recipe_k400:
   <<: *flow
@@ -64,6 +67,16 @@ i3d_flow_own_recipe_k400:
   model: {name: i3d}
   frame_format: short256_25fps
   recipe: i3d_flow
+  released: {weights: deepmind/i3d_flow_imagenet}
+
+i3d_scratch_k400:
+  <<: *kinetics
+  description: "I3D, spatial stream, by its own recipe and without ImageNet"
+  model: {name: i3d}
+  frame_format: short256_25fps
+  init_from: random
+  recipe: i3d_rgb
+  released: {weights: deepmind/i3d_rgb_scratch}
 
 i3d_two_stream_k400:
   description: "I3D, two-stream"

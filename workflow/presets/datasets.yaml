@@ -66,6 +66,10 @@ datasets:
     format: kinetics
     probe: headers
     max_failed_fraction: 0.1
+  kinetics600_validation:
+    subset_of: kinetics600
+    own_shards: true
+    filter: {total: {train: 0}}
   # D3D was trained and evaluated on the Kinetics-400 videos that were available in October 2018 (section 5.1). The list
   # is at jonathancstroud.com/d3d (footnote 1), and docs/manifests.md shows how to configure it.
   kinetics400_october2018:

@@ -167,33 +167,10 @@ d3d_table2:
       The first column was measured on the videos that were available in October 2018 (226,000 of the 247,000 training
       videos of Kinetics-400). Your copy will contain a different subset, whose size is shown in the report.
     - The second column quotes earlier papers. Our results for its I3D and S3D-G rows are in S3D-G's Table 4.
-
-released_k400:
-  paper: D3D
-  number: Table 2
-  description: The authors' released checkpoints on Kinetics-400, without training
-  columns:
-    october_2018: {label: "Kinetics-400, October 2018"}
-  rows:
-    - {label: I3D (RGB), reported: {october_2018: 70.6}, experiment: released_i3d_rgb_k400}
-    - {label: I3D (Flow), reported: {october_2018: 62.1}, experiment: released_i3d_flow_k400}
-    - {label: I3D (RGB+Flow), reported: {october_2018: 72.6}, experiment: released_i3d_two_stream_k400}
-    - {label: S3D-G (RGB), reported: {october_2018: 74.0}, experiment: released_rgb_k400}
-    - {label: S3D-G (Flow), reported: {october_2018: 67.3}, experiment: released_flow_k400}
-    - {label: S3D-G (RGB+Flow), reported: {october_2018: 76.2}, experiment: released_two_stream_k400}
-    - {label: D3D (RGB), reported: {october_2018: 75.9}, experiment: released_d3d_k400}
-    - {label: D3D+S3D-G (RGB+RGB), reported: {october_2018: 76.5}, experiment: released_d3d_s3dg_k400}
-  compare:
-    - [released_d3d_k400, released_rgb_k400]
-    - [released_d3d_k400, released_two_stream_k400]
-  notes:
     - >-
-      The I3D rows use DeepMind's checkpoints, which were trained on the full list and keep the aspect ratio. DeepMind
-      reports 71.1, 63.4 and 74.2 for them on the test set.
-    - >-
-      Our TV-L1 implementation differs from the authors', and our flow for S3D-G is in pixels of the 256 × 256 frames.
-      The papers do not say whether their flow was rescaled with the frames. If it was not, our horizontal flow is too
-      small by the aspect ratio. The flow rows show the effect on accuracy.
+      With `use_released`, the I3D rows use DeepMind's checkpoints, which were trained on the full list. The papers do
+      not say whether S3D-G's flow was rescaled with its square frames. Ours is, so if theirs was not, their temporal
+      stream gets too little horizontal flow here. The flow row shows the effect.
 
 d3d_table3:
   paper: D3D

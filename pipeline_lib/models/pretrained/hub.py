@@ -257,7 +257,7 @@ def unfetchable(name: str, source: Source, layout: Layout) -> str | None:
         if failure is None:
             return None
         reason = f"{hostname} cannot be reached ({failure})"
-    return f"{reason}. You have three options: {_manual_import(name, source, layout)}"
+    return f"{reason}. You can {_manual_import(name, source, layout)}"
 
 
 def fetched(name: str, source: Source, layout: Layout, offline: bool = False) -> Path:

@@ -135,6 +135,12 @@ def _section_problems(config: Config) -> Problems:
         yield from invalid_values(f"motions.{name}.parameters", METHODS[motion.method].parameters, motion.parameters)
 
 
+def _released_problems(config: Config) -> Problems:
+    replaceable = [name for name, experiment in trained_experiments(config).items() if experiment.released]
+    for name in config.use_released if isinstance(config.use_released, list) else ():
+        yield from unknown_name("use_released", "released checkpoint for", name, replaceable)
+
+
 def _dependency_problems(config: Config) -> Problems:
     """Yield errors for experiments that ``init_from`` could not name, and for cycles among experiments."""
     for name in sorted({RANDOM, IMAGENET} & set(config.experiments)):
@@ -247,6 +253,7 @@ def check_references(config: Config, sources: Sources, reserved: Collection[str]
     _raise(_subset_problems(config, sources.values["datasets"]), sources)
     problems = chain(
         _section_problems(config),
+        _released_problems(config),
         _dependency_problems(config),
         _name_problems(config, reserved),
         _table_problems(config),

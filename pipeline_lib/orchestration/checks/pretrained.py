@@ -161,8 +161,10 @@ def _unfetchable(name: str, replicate: Replicate) -> str | None:
     else:
         own_file = "`init_from: FILE` in the configuration"
         random = "`init_from: random`"
-    other = f"start from random weights with {random}" if replicate.recipe.steps != 0 else "leave out the experiment"
-    return f"{problem}; use your own checkpoint with {own_file}; or {other}."
+    if replicate.recipe.steps == 0:
+        # Other weights would make it a different experiment.
+        return f"{problem}; or leave out the experiment."
+    return f"{problem}; use your own checkpoint with {own_file}; or start from random weights with {random}."
 
 
 def _rgb_counterpart(teacher: Replicate) -> str | None:

@@ -57,3 +57,14 @@ def test_a_configured_dataset_is_not_reported_as_missing(
         printed(repository, capsys, "r2plus1d_table3", "--configfile", str(tmp_path / "my.yaml"), "--json")
     )
     assert not entry["missing"]
+
+
+def test_the_rows_that_released_checkpoints_open_are_counted(
+    repository: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    names = ("d3d_table4", "s3dg_table5", "r2plus1d_table2")
+    entries = json.loads(printed(repository, capsys, *names, "--json"))
+    assert [entry["use_released"] for entry in entries] == ["3 of 3 rows", "1 of 2 rows", ""]
+
+    (entry,) = json.loads(printed(repository, capsys, "d3d_table4", "--set", "use_released=true", "--json"))
+    assert not any("dataset kinetics" in need or "automatically" in need for need in entry["missing"])

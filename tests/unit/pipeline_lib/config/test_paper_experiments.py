@@ -9,9 +9,9 @@ def test_every_d3d_variant_exists_for_kinetics600_and_mini_kinetics(planned: Any
     configuration = planned().configuration
     tables = [table for table in configuration.tables.values() if table.paper == "D3D"]
     in_tables = {name for table in tables for name in table.experiments if name.endswith("_k400")}
-    # The per-layer probes, the released checkpoints and the clipped baseline exist only for Kinetics-400.
+    # The per-layer probes and the clipped baseline exist only for Kinetics-400.
     in_tables = {name for name in in_tables if "_flow_" not in name or "_flow_loss" in name}
-    in_tables = {name for name in in_tables if not name.startswith(("released_", "baseline_clipped_"))}
+    in_tables = {name for name in in_tables if not name.startswith("baseline_clipped_")}
     further = {
         *("d3d_literal_k400", "d3d_kl_k400", "mars_k400", "d3d_cosine_k400", "d3d_adamw_k400", "baseline_adamw_k400"),
         *("nl_s3dg_k400", "s3dg_predicted_flow_simple_k400", "s3dg_flow_loss_simple_k400"),

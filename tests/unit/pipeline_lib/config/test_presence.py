@@ -90,7 +90,7 @@ def test_snakemake_reports_missing_data_without_a_traceback(repository: Path) ->
     text = outcome.stdout + outcome.stderr
     assert outcome.returncode != 0
     assert "datasets.kinetics400.annotations.train" in text
-    assert DOCUMENT in text
+    assert DOCUMENT in text and "use_released" in text
     assert "Traceback" not in text
 
 

@@ -251,23 +251,3 @@ def test_vmzs_r2plus1d_is_imported(tmp_path: Path) -> None:
     (tmp_path / "r2.5d_d34_l32.pkl").write_bytes(pickle.dumps({"blobs": blobs}, 4))
     state, _ = convert(SOURCES["vmz/r2plus1d_34"], read_checkpoint(tmp_path / "r2.5d_d34_l32.pkl"))
     assert all(torch.equal(state[name], tensor) for name, tensor in expected.items())
-
-
-def test_one_setting_makes_the_released_flow_model_the_teacher(planned: Any) -> None:
-    assert planned({}).experiments_of("distill_k400") == ["d3d_k400", "baseline_k400", "teacher_k400"]
-    plan = planned({"experiments": {"d3d_k400": {"teacher": "released_flow_k400"}}})
-    assert plan.datasets_behind("distill_k400") == ["kinetics400", "kinetics400_validation"]
-    steps = {
-        replicate.experiment: replicate.recipe.steps
-        for replicate in plan.replicates(*plan.experiments_of("distill_k400"))
-    }
-    assert steps == {"d3d_k400": 140_000, "baseline_k400": 140_000, "released_flow_k400": 0}
-
-
-def test_released_k400_follows_the_papers_protocol_on_validation_videos_only(planned: Any) -> None:
-    plan = planned({})
-    assert plan.datasets_behind("released_k400") == ["kinetics400_validation"]
-    released, trained = plan.replicate("released_d3d_k400"), plan.replicate("d3d_k400")
-    assert released.recipe.sampling == trained.recipe.sampling
-    assert (released.trained.protocols, released.trained.frame_format) == (["all_frames_250"], "square256_25fps")
-    assert plan.reported("released_d3d_k400").reported[0].figures == {"video_top1": 75.9}

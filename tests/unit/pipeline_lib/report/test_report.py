@@ -208,6 +208,16 @@ def test_an_experiment_in_several_tables_shows_each_published_result(tree: Layou
     assert re.search(r"71\.1 2 S3D-G, Table 2 D3D, Table 2: Video@1 70\.6", text_of(page(report)))
 
 
+@pytest.mark.parametrize(("end", "offset", "verdict"), [(0, -0.1, "outside"), (0, 0.1, "inside"), (1, 0.1, "outside")])
+def test_the_report_says_whether_a_published_result_lies_in_our_interval(
+    tree: Layout, end: int, offset: float, verdict: str
+) -> None:
+    (result,) = collect(of_one("distill", []), tree.root).results
+    published = 100 * result.interval("video_top1")[end] + offset
+    report = collect(of_one("distill", [printed("D3D, Table 2", video_top1=published)]), tree.root)
+    assert re.findall(r"(\w+side) our 95% CI", results_text(report)) == [verdict]
+
+
 def test_every_published_metric_is_shown(tree: Layout) -> None:
     numbers = [printed("R(2+1)D, Table 2", clip_top1=52.8, video_top5=99.1)]
     report = collect(of_one("train_baseline", numbers), tree.root)

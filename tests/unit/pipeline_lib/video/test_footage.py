@@ -335,6 +335,7 @@ def test_the_data_checks_report_unusual_footage(tmp_path: Path) -> None:
     }
     for check, name in names.items():
         assert findings[check].num_videos == 1 and name in findings[check].examples
+    assert [findings["frame_rates"].given(options).level for options in ([], ["fps"])] == ["warning", "info"]
     videos = read_shard_list(tmp_path / "manifest/shards/000.json")
     assert [video["id"] for video in videos if video.get("hdr_transfer")] == ["a/wide"]
 
