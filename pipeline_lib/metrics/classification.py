@@ -61,6 +61,26 @@ def _f1(decisions: np.ndarray, labels: np.ndarray, axis: int | None = 0) -> np.n
     return np.asarray(2 * (decisions & labels).sum(axis) / np.maximum(labels.sum(axis) + decisions.sum(axis), 1))
 
 
+def f1_scores(decisions: np.ndarray, labels: np.ndarray) -> dict[str, float]:
+    """Compute the ``macro_f1`` over the classes that occur, and the ``micro_f1``, from bool (N, num_classes)."""
+    macro_f1 = _f1(decisions, labels)[labels.any(axis=0)].mean()
+    return {"macro_f1": float(macro_f1), "micro_f1": float(_f1(decisions, labels, None))}
+
+
+def accuracy_interval(correct: np.ndarray, groups: np.ndarray) -> tuple[Interval, Estimate]:
+    """Return the accuracy with its 95% CI, and its bootstrap.
+
+    Args:
+        correct: bool (N,), whether each video was classified correctly.
+        groups: (N,), the source of each video. The bootstrap resamples whole sources.
+    """
+    estimate = bootstrap(lambda weights: float(weights[correct].sum() / weights.sum()), groups)
+    symmetric = estimate.interval()
+    # Near 0 and 100%, a symmetric interval is too short on the inner side, and Wilson's is not.
+    low, high = wilson_interval(int(correct.sum()), len(correct))
+    return Interval(estimate.value, min(low, symmetric.low), max(high, symmetric.high)), estimate
+
+
 class ClassificationResult(NamedTuple):
     """The metrics of one model, in [0, 1].
 
@@ -89,22 +109,17 @@ def evaluate_predictions(
     """
     if labels.ndim == 2:
         estimate = bootstrap(mean_average_precision(scores, labels), groups)
-        macro_f1 = _f1(decisions, labels)[labels.any(axis=0)].mean()
-        metrics = {"map": estimate.value, "macro_f1": float(macro_f1), "micro_f1": float(_f1(decisions, labels, None))}
-        return ClassificationResult(metrics, estimate.interval(), estimate)
+        return ClassificationResult(
+            {"map": estimate.value} | f1_scores(decisions, labels), estimate.interval(), estimate
+        )
 
     correct = decisions == labels
-    estimate = bootstrap(lambda weights: float(np.average(correct, weights=weights)), groups)
+    interval, estimate = accuracy_interval(correct, groups)
     classes = np.unique(labels)
     is_label = labels[:, None] == classes
     recalls = is_label[correct].sum(axis=0) / is_label.sum(axis=0)
     macro_f1 = _f1(decisions[:, None] == classes, is_label).mean()
     metrics = {"top1": estimate.value, "balanced_accuracy": float(recalls.mean()), "macro_f1": float(macro_f1)}
-
-    # Near 0 and 100%, a symmetric interval is too short on the inner side, and Wilson's is not.
-    low, high = wilson_interval(int(correct.sum()), len(correct))
-    symmetric = estimate.interval()
-    interval = Interval(estimate.value, min(low, symmetric.low), max(high, symmetric.high))
     return ClassificationResult(metrics, interval, estimate)
 
 

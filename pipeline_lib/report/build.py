@@ -89,8 +89,7 @@ def _score_tile(results: Sequence[Result], names_protocol: bool, unit: str) -> S
         detail += ": " + "; ".join(
             f"{column.format(mean)} at {label}" for mean, label in zip(means, labels, strict=True)
         )
-    presentation = load_presentation(result.task)
-    if all(presentation.is_at_chance(replicate.metrics) for other in results for replicate in other.replicates):
+    if all(all(other.at_chance) for other in results):
         detail += ". This is not significantly above chance"
     score_range = " to ".join(dict.fromkeys(map(column.format, (min(means), max(means)))))
     score = f"{score_range} {column.unit}".replace(" %", "%")

@@ -300,7 +300,6 @@ def collect(spec: ReportSpec, root: Path) -> Report:
     if spec.models and layout.timings(spec.name).is_file():
         report.inputs.append(layout.timings(spec.name))
     for experiment in spec.experiments:
-        _add_experiment(report, experiment)
         dataset = experiment.dataset
         if dataset not in report.datasets:
             report.inputs += [layout.summary(dataset), layout.manifest(dataset)]
@@ -310,6 +309,7 @@ def collect(spec: ReportSpec, root: Path) -> Report:
             if {other.objective.task for other in users if other.objective} - {None} == {"multi_label"}:
                 summary.findings = [finding.given(["multi_label"]) for finding in summary.findings]
             report.datasets[dataset] = summary
+        _add_experiment(report, experiment)
     return report
 
 
@@ -366,7 +366,7 @@ def _add_experiment(report: Report, experiment: ReportedExperiment) -> None:
             report.inputs += [scores, metrics]
         # Unlabeled subsets have no metrics.
         if all(replicate.metrics["metrics"] for replicate in replicates):
-            report.results.append(Result(experiment, protocol, replicates))
+            report.results.append(Result(experiment, protocol, replicates, report.datasets[experiment.dataset].groups))
     if experiment.retrieval is not None:
         paths = {
             replicate_id: layout.retrieval(name, *replicate_id, experiment.retrieval) for replicate_id in replicate_ids

@@ -13,7 +13,7 @@ from pipeline_lib.config.experiments import member_name
 from pipeline_lib.manifest.summarize import SPLIT_CHECKS, one_line
 from pipeline_lib.metrics.intervals import MIN_REPLICATES, Difference
 from pipeline_lib.report.collect import Comparison, Report, primary_column
-from pipeline_lib.report.results import Result, load_presentation
+from pipeline_lib.report.results import Result
 from pipeline_lib.report.training_inputs import stem_failure, training_inputs
 from pipeline_lib.utils.errors import counted
 from pipeline_lib.utils.suggestions import suggested_folder
@@ -120,13 +120,9 @@ class DistillationSummary:
     def _score(self, row: ModelRow) -> str:
         return self.column.format(row.result.mean(self.column.name))
 
-    def _is_at_chance(self, row: ModelRow) -> bool:
-        presentation = load_presentation(row.result.task)
-        return all(presentation.is_at_chance(replicate.metrics) for replicate in row.result.replicates)
-
     @property
     def _are_all_at_chance(self) -> bool:
-        return all(map(self._is_at_chance, self.rows.values()))
+        return all(all(row.result.at_chance) for row in self.rows.values())
 
     def _comparison(self, result: Result, other: str) -> Comparison | None:
         for comparison in self.report.comparisons:
@@ -201,7 +197,7 @@ class DistillationSummary:
             low, high = map(self.column.format, interval)
             accuracy += f" (95% CI {low} to {high})"
 
-        if self._is_at_chance(row):
+        if all(row.result.at_chance):
             return f"Do not deploy a model yet: {name} has {accuracy}, which is not significantly above chance."
         return f"Deploy {name}, which has {accuracy} on {self._test_set}."
 
@@ -263,7 +259,7 @@ class DistillationSummary:
                 f"the reason for its gain, add {option}."
             )
 
-        at_chance = [name for name, row in self.rows.items() if self._is_at_chance(row)]
+        at_chance = [name for name, row in self.rows.items() if all(row.result.at_chance)]
         if at_chance and not self._are_all_at_chance:
             yield Caveat(f"These models are not significantly above chance: {', '.join(at_chance)}.")
 

@@ -77,7 +77,7 @@ def _run_records(report: Report) -> Iterator[dict[str, Any]]:
     for table in result_tables(report):
         for row in table.rows:
             for replicate in row.result.replicates:
-                run = Result(row.result.experiment, row.result.protocol, [replicate])
+                run = Result(row.result.experiment, row.result.protocol, [replicate], row.result.groups)
                 record = _identity(run) | {"split": replicate.split, "seed": replicate.seed, "videos": run.num_videos}
                 for column in table.columns:
                     record[column.name] = _displayed(column, run.mean(column.name))

@@ -5,7 +5,8 @@ import math
 from abc import ABC, abstractmethod
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from functools import cached_property
 from pathlib import Path
 from statistics import fmean
 from typing import Any, NamedTuple, TypeVar
@@ -14,7 +15,7 @@ import numpy as np
 import pandas as pd
 
 from pipeline_lib.config.job_specs import ReportedExperiment
-from pipeline_lib.metrics.intervals import Difference
+from pipeline_lib.metrics.intervals import Difference, Interval
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.text import text_table
 
@@ -49,6 +50,7 @@ class Result:
     experiment: ReportedExperiment
     protocol: str
     replicates: list[EvaluatedReplicate]
+    groups: Groups = field(default_factory=dict, repr=False)
 
     @property
     def name(self) -> str:
@@ -93,17 +95,30 @@ class Result:
         """Return the sample standard deviation of a metric over replicates, or None for a single replicate."""
         return float(np.std(self.values(metric), ddof=1)) if len(self.replicates) > 1 else None
 
+    @cached_property
+    def _seed_intervals(self) -> list[Interval]:
+        """The 95% CI of the primary metric for each seed, over the videos of all splits. Empty if there is none."""
+        presentation = load_presentation(self.task)
+        seeds = group_by(self.replicates, lambda replicate: replicate.seed).values()
+        return list(filter(None, (presentation.interval(replicates, self.groups) for replicates in seeds)))
+
     def interval(self, metric: str) -> list[float]:
         """Return the ends of the 95% CI of a metric's mean over videos, or an empty list if it has none.
 
-        The seeds of a split share its videos, so their margins are averaged. Those of the splits add in quadrature.
+        The seeds share their videos, so their margins are averaged.
         """
-        ends = []
-        for sign, key in ((-1, f"{metric}_interval_low"), (1, f"{metric}_interval_high")):
-            margins = np.subtract(self.values(key), self.values(metric))
-            by_split = pd.Series(margins).groupby([replicate.split for replicate in self.replicates]).mean()
-            ends.append(self.mean(metric) + sign * math.hypot(*by_split) / len(by_split))
-        return [] if math.isnan(sum(ends)) else ends
+        column = load_presentation(self.task).columns[0]
+        if metric != column.name or not self._seed_intervals:
+            return []
+        value, *ends = np.mean(self._seed_intervals, axis=0)
+        shifted = np.add(ends, self.mean(metric) - value)
+        return list(map(float, shifted.clip(0, 1 if column.unit == "%" else None)))
+
+    @property
+    def at_chance(self) -> list[bool]:
+        """For each seed, whether its 95% CI reaches down to the score of a constant prediction."""
+        chance = load_presentation(self.task).chance(self)
+        return [chance is not None and interval.low <= chance for interval in self._seed_intervals] or [False]
 
     @property
     def manifest(self) -> str:
@@ -312,12 +327,25 @@ class Presentation(ABC):
             for column in self.columns
             if column.reported and column.is_informative(metrics)
         ]
-        text = f"{', '.join(values) or 'without labels'} ({metrics['num_videos']} videos, {metrics['num_clips']} clips)"
-        return f"{text}: not significantly above chance" if self.is_at_chance(metrics) else text
+        return f"{', '.join(values) or 'without labels'} ({metrics['num_videos']} videos, {metrics['num_clips']} clips)"
 
-    def is_at_chance(self, metrics: Mapping[str, Any]) -> bool:  # noqa: ARG002
-        """Return whether the ``metrics.json`` of one evaluation is no better than guessing, if the task can tell."""
-        return False
+    def interval(self, replicates: Sequence[EvaluatedReplicate], groups: Groups) -> Interval | None:  # noqa: ARG002
+        """Compute the 95% CI of the primary metric over the splits of one seed, or return None if there is none.
+
+        By default, the margins that the splits have stored in their ``metrics.json`` add in quadrature.
+        """
+        name = self.columns[0].name
+        keys = [name, f"{name}_interval_low", f"{name}_interval_high"]
+        splits = pd.DataFrame([replicate.metrics["metrics"] for replicate in replicates], columns=keys)
+        if splits.isna().any(axis=None):
+            return None
+        mean = splits[name].mean()
+        below, above = (math.hypot(*(splits[key] - splits[name])) / len(splits) for key in keys[1:])
+        return Interval(mean, mean - below, mean + above)
+
+    def chance(self, result: Result) -> float | None:  # noqa: ARG002
+        """Return the primary metric of the best constant prediction, if the task has one."""
+        return None
 
     def sections(self, results: Sequence[Result]) -> list[ReportSection]:  # noqa: ARG002
         """Render the task's own report sections."""

@@ -214,15 +214,8 @@ def _table(report: Report, results: Sequence[Result]) -> Table:
             text = f"other splits ({splits}) than the first row ({first_splits})"
             row.marks.append(footnotes.mark(f"Evaluated on {text}, so the videos differ."))
 
-        num_at_chance = sum(
-            load_presentation(first.task).is_at_chance(replicate.metrics) for replicate in result.replicates
-        )
-        if num_at_chance:
-            scope = (
-                ""
-                if num_at_chance == len(result.replicates)
-                else f" in {num_at_chance} of {len(result.replicates)} runs"
-            )
+        if any(result.at_chance):
+            scope = "" if all(result.at_chance) else f" with {sum(result.at_chance)} of {len(result.at_chance)} seeds"
             text = f"At chance{scope}: not significantly better than always guessing the most frequent class (95% CI)."
             row.caveat_marks.append(footnotes.mark(text))
         failure = stem_failure(report, result.experiment)

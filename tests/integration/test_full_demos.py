@@ -5,7 +5,7 @@ import json
 import pytest
 from small_project import copy_sources
 
-from pipeline_lib.report.results import load_presentation
+from pipeline_lib.report.results import EvaluatedReplicate, Result
 
 
 @pytest.mark.soak
@@ -18,4 +18,5 @@ def test_a_demo_neither_collapses_nor_ends_at_chance(target, experiments, reposi
     paths = list(project.output.glob(f"evaluations/{experiments}/*/*/metrics.json"))
     assert paths
     for path in paths:
-        assert not load_presentation("classification").is_at_chance(json.loads(path.read_text())), path
+        replicate = EvaluatedReplicate(1, 0, json.loads(path.read_text()), path.with_name("scores.h5"))
+        assert Result(None, path.parent.name, [replicate]).at_chance == [False], path

@@ -1,6 +1,6 @@
 """Report content for classification: accuracies, confusion, mistakes and the distance of two models' logits."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from functools import lru_cache
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -9,9 +9,11 @@ import numpy as np
 import pandas as pd
 from scipy.special import log_softmax
 
-from pipeline_lib.metrics.intervals import Difference, ResampledGroups, difference_of_videos
+from pipeline_lib.metrics.classification import accuracy_interval
+from pipeline_lib.metrics.intervals import Difference, Interval, ResampledGroups, difference_of_videos
 from pipeline_lib.report.results import (
     ClassDifference,
+    EvaluatedReplicate,
     Groups,
     MetricColumn,
     Mistake,
@@ -71,7 +73,7 @@ class ClassificationPresentation(Presentation):
     """``Presentation`` for classification."""
 
     columns = (
-        MetricColumn("video_top1", "Video@1", "Video@1 averages the softmax over all clips. Its CI is Wilson's."),
+        MetricColumn("video_top1", "Video@1", "Video@1 averages the softmax over all clips."),
         MetricColumn("video_top5", "Video@5", top_k=5),
         MetricColumn("clip_top1", "Clip@1"),
         MetricColumn("mean_class_accuracy", "Mean class"),
@@ -81,13 +83,15 @@ class ClassificationPresentation(Presentation):
     )
     class_metric = "accuracy"
 
-    def is_at_chance(self, metrics: Mapping[str, Any]) -> bool:
-        """Return whether Video@1's 95% CI reaches down to the accuracy of always guessing the most frequent class."""
-        low = metrics["metrics"].get("video_top1_interval_low")
-        counts = [row["num_videos"] for row in metrics.get("per_class", ())]
-        if low is None or not counts:
-            return False
-        return bool(low <= max(counts) / metrics["num_videos"])
+    def interval(self, replicates: Sequence[EvaluatedReplicate], groups: Groups) -> Interval:
+        """Compute the 95% CI of Video@1 from the pooled predictions of the splits."""
+        correct = pd.concat([_metrics(ScoreFile(replicate.predictions)).videos["top1"] for replicate in replicates])
+        interval, _ = accuracy_interval(correct.to_numpy(), np.array([groups.get(id, id) for id in correct.index]))
+        return interval
+
+    def chance(self, result: Result) -> float:
+        """Return the accuracy of always guessing the most frequent class."""
+        return float(per_class(result.of_splits).groupby("class")["num_videos"].sum().max() / result.num_videos)
 
     def difference(self, split: SplitReplicates, groups: Groups) -> Difference:
         """Compute the Video@1 difference."""

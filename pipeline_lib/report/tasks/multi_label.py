@@ -1,16 +1,16 @@
 """Report content for multi-label classification: mAP, F1 and the average precision of each class."""
 
-from collections.abc import Mapping
-from statistics import fmean
-from typing import Any, NamedTuple
+from collections.abc import Sequence
+from typing import NamedTuple
 
 import numpy as np
 import pandas as pd
 
 from pipeline_lib.metrics import classification
-from pipeline_lib.metrics.intervals import Difference, ResampledGroups, difference_of_videos, pseudo_values
+from pipeline_lib.metrics.intervals import Difference, Interval, ResampledGroups, difference_of_videos, pseudo_values
 from pipeline_lib.report.results import (
     ClassDifference,
+    EvaluatedReplicate,
     Groups,
     MetricColumn,
     Presentation,
@@ -42,19 +42,23 @@ class MultiLabelPresentation(Presentation):
     """``Presentation`` for multi-label classification."""
 
     columns = (
-        MetricColumn("map", "mAP", "mAP averages the sigmoid over all clips. Its CI is from a bootstrap."),
+        MetricColumn("map", "mAP", "mAP averages the sigmoid over all clips."),
         MetricColumn("macro_f1", "Macro F1", "F1 counts a class as present above a probability of 0.5."),
         MetricColumn("micro_f1", "Micro F1"),
         MetricColumn("hit_at_1", "Hit@1", "Hit@1 is how often the top class is one of the labels."),
     )
     class_metric = "AP"
 
-    def is_at_chance(self, metrics: Mapping[str, Any]) -> bool:
-        """Return whether the 95% CI of the mAP reaches down to the mean prevalence, which constant scores achieve."""
-        if not metrics["per_class"]:
-            return False
-        prevalence = fmean(row["num_videos"] for row in metrics["per_class"]) / metrics["num_videos"]
-        return bool(metrics["metrics"]["map_interval_low"] <= prevalence)
+    def interval(self, replicates: Sequence[EvaluatedReplicate], groups: Groups) -> Interval:
+        """Compute the 95% CI of the mAP from the pooled predictions of the splits."""
+        files = [ScoreFile(replicate.predictions) for replicate in replicates]
+        logits, labels = map(np.concatenate, zip(*(video_logits(file, file.ids) for file in files), strict=True))
+        sources = np.array([groups.get(id, id) for file in files for id in file.ids])
+        return classification.evaluate_predictions(logits, logits > 0, labels, sources).interval
+
+    def chance(self, result: Result) -> float:
+        """Return the mean prevalence, which is the mAP of constant scores."""
+        return float(per_class(result.of_splits).groupby("class")["num_videos"].sum().mean() / result.num_videos)
 
     def difference(self, split: SplitReplicates, groups: Groups) -> Difference:
         """Compute the mAP difference, with a paired jackknife over groups of videos."""

@@ -13,7 +13,6 @@ import pandas as pd
 from scipy.special import softmax
 
 from pipeline_lib.metrics.classification import expected_calibration_error
-from pipeline_lib.metrics.intervals import wilson_interval
 from pipeline_lib.tasks.classification.scores import ScoreFile
 from pipeline_lib.utils.errors import UserError
 
@@ -84,12 +83,9 @@ class ClassificationMetrics:
         """Return the metrics for ``metrics.json``. Accuracies are in [0, 1]."""
         videos = self.videos
         correct = videos["top1"].to_numpy()
-        low, high = wilson_interval(correct.sum(), len(correct))
         totals = self.confusion.sum(axis=1)
         metrics = {
             "video_top1": correct.mean(),
-            "video_top1_interval_low": low,
-            "video_top1_interval_high": high,
             "video_top5": videos["top5"].mean(),
             "mean_class_accuracy": np.mean(self.confusion.diagonal()[totals > 0] / totals[totals > 0]),
             "calibration_error": expected_calibration_error(

@@ -11,7 +11,7 @@ from typing import Any
 import numpy as np
 from scipy.special import log_expit, logsumexp
 
-from pipeline_lib.metrics.classification import evaluate_predictions, per_class
+from pipeline_lib.metrics.classification import f1_scores, mean_average_precision, per_class
 from pipeline_lib.tasks.classification.scores import ScoreFile
 
 
@@ -47,13 +47,9 @@ def compute_metrics(predictions: Path) -> dict[str, Any]:
         return scores.summary({}) | content | {"per_class": []}
 
     decisions = logits > 0
-    result = evaluate_predictions(logits, decisions, labels, groups=np.arange(len(labels)))
     metrics = {
-        "map": result.interval.value,
-        "map_interval_low": result.interval.low,
-        "map_interval_high": result.interval.high,
-        "macro_f1": result.metrics["macro_f1"],
-        "micro_f1": result.metrics["micro_f1"],
+        "map": mean_average_precision(logits, labels)(np.ones(len(labels))),
+        **f1_scores(decisions, labels),
         "hit_at_1": labels[np.arange(len(labels)), logits.argmax(axis=1)].mean(),
         "negative_log_likelihood": binary_cross_entropy(logits, labels).mean(),
     }

@@ -6,7 +6,12 @@ import numpy as np
 import pytest
 from sklearn import metrics as reference
 
-from pipeline_lib.metrics.classification import evaluate_predictions, mean_average_precision, per_class
+from pipeline_lib.metrics.classification import (
+    accuracy_interval,
+    evaluate_predictions,
+    mean_average_precision,
+    per_class,
+)
 
 
 def multi_label(num_videos: int, num_classes: int) -> tuple[np.ndarray, np.ndarray]:
@@ -66,3 +71,18 @@ def test_resampled_map_needs_about_the_memory_of_its_scores() -> None:
     peak = tracemalloc.get_traced_memory()[1]
     tracemalloc.stop()
     assert peak < 1.5 * scores.nbytes
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("num_groups", "group_size", "accuracy"), [(100, 1, 0.9), (30, 6, 0.9), (8, 15, 0.6)])
+def test_the_interval_covers_the_true_accuracy(num_groups: int, group_size: int, accuracy: float) -> None:
+    generator = np.random.default_rng(0)
+    groups = np.arange(num_groups).repeat(group_size)
+    is_covered = []
+    for _ in range(300):
+        # The videos of a group have a correlation of 0.2.
+        rates = generator.beta(4 * accuracy, 4 * (1 - accuracy), num_groups)
+        interval, _ = accuracy_interval(generator.random(len(groups)) < rates[groups], groups)
+        is_covered.append(interval.low <= accuracy <= interval.high)
+    # The standard error is 1.3 points. An interval that ignores these groups covers 69 to 81%.
+    assert 0.91 <= np.mean(is_covered) <= 0.99

@@ -11,7 +11,7 @@ from report_tree import reported
 from pipeline_lib.artifacts.checksums import write_checked_json
 from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.config.job_specs import ReportSpec
-from pipeline_lib.metrics.intervals import wilson_interval
+from pipeline_lib.metrics.classification import evaluate_predictions
 from pipeline_lib.orchestration.plan import load_plan
 from pipeline_lib.report.collect import DatasetSummary, Report
 from pipeline_lib.report.distillation import DistillationSummary
@@ -150,9 +150,28 @@ def test_an_ensemble_pays_for_all_its_networks_and_decodes_the_video_once(summar
     np.testing.assert_allclose(points, list(zip(expected.values(), [90, 60, 70, 80, 85], strict=True)))
 
 
-def test_the_interval_of_several_folds_is_about_that_of_their_pooled_videos(summarize):
-    baseline = summarize(num_splits=3).rows["baseline"].result
-    assert baseline.interval("video_top1") == pytest.approx(wilson_interval(180, 300), abs=0.003)
+@pytest.mark.parametrize("num_splits", [1, 3])
+@pytest.mark.parametrize("group_size", [1, 20])
+def test_the_same_predictions_get_the_same_interval_as_from_fit(summarize, num_splits, group_size):
+    baseline = summarize(num_splits=num_splits).rows["baseline"].result
+    ids = [f"{split}/{row:03d}" for split in baseline.splits for row in range(NUM_VIDEOS)]
+    groups = np.array([ids[row - row % group_size] for row in range(len(ids))])
+    result = Result(baseline.experiment, baseline.protocol, baseline.replicates, dict(zip(ids, groups, strict=True)))
+
+    rows = np.arange(len(ids)) % NUM_VIDEOS
+    expected = evaluate_predictions(np.empty(0), (rows + (rows >= 60)) % 4, rows % 4, groups).interval
+    assert result.interval("video_top1") == pytest.approx([expected.low, expected.high])
+    # The mistakes fill whole groups, so five groups say much less than a hundred videos.
+    assert result.at_chance == [group_size == 20 and num_splits == 1]
+
+
+@pytest.mark.parametrize(("num_correct", "expected"), [(30, True), (40, False)])
+def test_chance_is_the_accuracy_of_the_most_frequent_class(summarize, num_correct, expected):
+    result = summarize(baseline=num_correct).rows["baseline"].result
+    assert result.at_chance == [expected]
+
+    result.replicates[0].metrics["per_class"][0]["num_videos"] = 90
+    assert result.at_chance == [True]
 
 
 def test_caveats_appear_only_when_they_apply_and_fit_the_screen(summarize):

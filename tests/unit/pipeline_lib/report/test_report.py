@@ -7,7 +7,6 @@ import re
 import shutil
 import subprocess
 import sys
-from copy import deepcopy
 from html.parser import HTMLParser
 from pathlib import Path
 from unittest import mock
@@ -27,6 +26,7 @@ from pipeline_lib.config.job_specs import (
     ReportedExperiment,
     ReportSpec,
 )
+from pipeline_lib.metrics.intervals import Interval
 from pipeline_lib.models.io import load_weights, save_weights
 from pipeline_lib.orchestration.plan import load_plan
 from pipeline_lib.report.build import _tiles, page, write_report
@@ -348,9 +348,7 @@ def test_the_headline_says_if_all_runs_are_at_chance(
 ) -> None:
     report = collect(SPECIFICATION, tree.root)
     for result in report.results:
-        result.replicates = [deepcopy(result.replicates[0]) for _ in lower_ends]
-        for replicate, lower_end in zip(result.replicates, lower_ends, strict=True):
-            replicate.metrics["metrics"]["video_top1_interval_low"] = lower_end
+        result._seed_intervals = [Interval(0.99, lower_end, 1.0) for lower_end in lower_ends]
     assert ("chance" in _tiles(report, {})[0].detail) == is_flagged
 
 

@@ -16,8 +16,9 @@ from pipeline_lib.artifacts.tables import read_table, write_table
 from pipeline_lib.config.experiments import EvalConfig
 from pipeline_lib.config.job_specs import EvaluationSpec
 from pipeline_lib.evaluation.evaluate import evaluate
+from pipeline_lib.metrics.classification import evaluate_predictions
 from pipeline_lib.objectives.distillation import DistillationObjective
-from pipeline_lib.report.results import SplitReplicates, load_presentation
+from pipeline_lib.report.results import EvaluatedReplicate, Result, SplitReplicates, load_presentation
 from pipeline_lib.tasks.classification.scores import ClipScores, LabeledVideo, ScoreFile, write_scores
 from pipeline_lib.tasks.files import check_predictions
 from pipeline_lib.tasks.multi_label.metrics import compute_metrics
@@ -52,7 +53,14 @@ def test_metrics_and_their_difference_match_scikit_learn(tmp_path: Path) -> None
     assert metrics["micro_f1"] == pytest.approx(f1_score(LABELS, probabilities > 0.5, average="micro"), abs=1e-6)
 
     presentation = load_presentation("multi_label")
-    assert [presentation.is_at_chance(compute_metrics(path)) for path in (good, bad)] == [False, True]
+    for path, is_at_chance in {good: False, bad: True}.items():
+        replicate = EvaluatedReplicate(1, 0, compute_metrics(path) | {"task": "multi_label"}, path)
+        assert Result(None, "one", [replicate]).at_chance == [is_at_chance]
+    groups = np.arange(40) // 8
+    expected = evaluate_predictions(noise, noise > 0.5, LABELS, groups).interval
+    sources = {f"v{row:02d}": str(group) for row, group in enumerate(groups)}
+    assert presentation.interval([replicate], sources) == pytest.approx(expected)
+
     split = SplitReplicates([good], [bad])
     difference = presentation.difference(split, {})
     assert difference.mean == pytest.approx(reference_map(probabilities) - reference_map(noise))

@@ -4,10 +4,8 @@ import pytest
 import torch
 from packed_set import make_packed_set, tiny_modist, tiny_teacher, tiny_training
 
-from pipeline_lib.metrics.intervals import wilson_interval
 from pipeline_lib.models.base import ProjectionHead
 from pipeline_lib.objectives.modist.contrastive_loss import MemoryBank
-from pipeline_lib.report.results import load_presentation
 from pipeline_lib.training import collapse
 from pipeline_lib.training.train import build_objective, train
 from pipeline_lib.utils.errors import UserError
@@ -87,18 +85,6 @@ def test_the_centroid_leaves_out_empty_bank_entries():
     bank = MemoryBank(5, 2)
     bank.enqueue(torch.eye(2), torch.arange(2), torch.arange(2))
     assert bank.centroid().tolist() == [0.5, 0.5]
-
-
-@pytest.mark.parametrize(
-    ("counts", "correct", "expected"), [([25] * 4, 30, True), ([25] * 4, 40, False), ([90, 10], 90, True)]
-)
-def test_chance_is_the_accuracy_of_the_most_frequent_class(counts, correct, expected):
-    metrics = {
-        "metrics": {"video_top1_interval_low": wilson_interval(correct, 100)[0]},
-        "per_class": [{"num_videos": count} for count in counts],
-        "num_videos": 100,
-    }
-    assert load_presentation("classification").is_at_chance(metrics) == expected
 
 
 @pytest.mark.parametrize(
