@@ -5,8 +5,7 @@
     python benchmarks/timeline.py --output RUNS --tcn --groups EGH,DFI jigsaws.csv
 
 A CSV holds the events of real recordings, with their source as `group`. `thermal_ceiling`, `ceiling_falls`,
-`blinks`, `mouse_freezing` and `novel_object` name such files in FOLDER, and arenas.py derives `novel_object_rough` and
-`novel_object_pairs` from the last one. For the other sets, the clips of accuracy.py's folds are
+`blinks` and `mouse_freezing` name such files in FOLDER. For the other sets, the clips of accuracy.py's folds are
 joined in random order, so they have cuts, which real recordings lack. In `sparse`, one behavior of the rodents is the
 only event, and the rest is background.
 
@@ -31,7 +30,6 @@ import imageio_ffmpeg
 import numpy as np
 import pandas as pd
 from accuracy import FLOWDISTILL, MEDIA, folds_table
-from arenas import VARIANTS
 from common import emit, log
 from tcn import predict_held_out
 
@@ -51,7 +49,6 @@ RECORDINGS = {
     "ceiling_falls": "ceiling_falls/events_sparse.csv",
     "blinks": "blinks/events.csv",
     "mouse_freezing": "mouse_freezing/events_both.csv",
-    "novel_object": "novel_object/events.csv",
 }
 MAX_FOLDS = 5
 FPS = 25
@@ -99,10 +96,6 @@ def join_dataset(media: Path, dataset: str, folder: Path) -> Path:
     listing = folder / "events.csv"
     if not listing.exists():
         folder.mkdir(parents=True, exist_ok=True)
-        if dataset in VARIANTS:
-            VARIANTS[dataset](media / RECORDINGS["novel_object"], folder).to_csv(listing, index=False)
-            return listing
-
         table = make_sparse(folds_table(media, "rodents")) if dataset == "sparse" else folds_table(media, dataset)
         events = []
         for fold, clips in table.sample(frac=1, random_state=0).groupby("fold"):
@@ -276,7 +269,7 @@ def main() -> None:
             log(f"{dataset}, backbone {backbone}: {results[dataset][backbone]}")
 
     dataset, backbone = arguments.datasets[0], arguments.backbone[0]
-    if arguments.minutes and dataset not in RECORDINGS | VARIANTS and not dataset.endswith(".csv"):
+    if arguments.minutes and dataset not in RECORDINGS and not dataset.endswith(".csv"):
         folder = arguments.output / dataset
         results["speed"] = speed(folder, run_folder(folder, backbone), arguments.minutes)
     first = results[dataset][backbone]

@@ -54,17 +54,11 @@ class Familiarity(nn.Module):
     def __init__(self, references: Tensor, threshold: Tensor, options: HeadOptions) -> None:
         super().__init__()
         self.is_euclidean = bool(options.tolerance)
-        self.is_masked = options.masked
         self.register_buffer("references", references.float())
         self.register_buffer("threshold", threshold)
 
     def forward(self, features: Tensor) -> Tensor:
         """Map features (…, D) to their highest similarity minus the threshold. Negative values are unfamiliar."""
-        if self.is_masked:
-            return self._margin(features[..., :-1]) * features[..., -1]
-        return self._margin(features)
-
-    def _margin(self, features: Tensor) -> Tensor:
         if self.is_euclidean:
             nearest = (self.references.square().sum(dim=-1) - 2 * features @ self.references.T).amin(dim=-1)
             return -(nearest + features.square().sum(dim=-1)).clamp(min=0).sqrt() - self.threshold

@@ -92,8 +92,6 @@ def _motion_sentence(gain: Mapping[str, Any]) -> str:
 
 
 def _view_title(view: str) -> str:
-    if view == "silhouettes":
-        return "positions and postures of the subjects"
     encoder = view.removesuffix("_zoom")
     return f"{encoder} of the {'whole frame' if view == encoder else 'moving region'}"
 

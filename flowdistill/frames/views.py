@@ -1,6 +1,6 @@
 """Turn the frames of a video into the inputs of a model from ``flowdistill fit``.
 
-This file needs only NumPy, OpenCV and ``silhouettes``, because an export ships it as its preprocessing.
+This file needs only NumPy and OpenCV, because an export ships it as its preprocessing.
 
 Each encoder declares its inputs as ``View`` records. ``sample_views`` computes them for a clip, and ``sliding_views``
 for each window of a recording.
@@ -16,8 +16,6 @@ from typing import Any, Literal, NamedTuple, TypeVar, cast
 
 import cv2
 import numpy as np
-
-from flowdistill.frames.silhouettes import sampled_median, silhouette_signals
 
 T = TypeVar("T")
 
@@ -48,9 +46,8 @@ class View(NamedTuple):
         kind: ``frames`` are uint8 RGB (num_frames, side, side, 3), evenly spaced in time. ``pairs`` are uint8 gray
             (16, 2, 96, 128), evenly spaced pairs of frames that are 1/14 s apart. The other kinds are only for
             recordings. ``activity`` is float32 (42, 14), the ``activity_signals`` of the window's step, the 33 before
-            it and the 8 after it. ``silhouettes`` is float32 (13, 82), the ``silhouette_signals`` of the step and of 6
-            steps on each side. ``change`` is float32 (16, 4), the number of pixels in each of the window's pairs that
-            change by more than each of the ``CHANGE_CUTOFFS``.
+            it and the 8 after it. ``change`` is float32 (16, 4), the number of pixels in each of the window's pairs
+            that change by more than each of the ``CHANGE_CUTOFFS``.
         zoom: Crop a clip to a square around what moves most, and a recording to a box around all its recent motion.
         num_frames: The number of ``frames``. In a recording, 2 gives two neighboring frames.
         side: Their height and width in pixels.
@@ -65,7 +62,7 @@ class View(NamedTuple):
         False
     """
 
-    kind: Literal["frames", "pairs", "activity", "change", "silhouettes"]
+    kind: Literal["frames", "pairs", "activity", "change"]
     zoom: bool = False
     num_frames: int = 4
     side: int = 224
@@ -355,17 +352,21 @@ CONTEXT_AFTER = 8
 """The steps around a window's own in an ``activity`` view. Those after it delay a stream, so they are fewer."""
 CHANGE_CUTOFFS = (4, 8, 16, 32)
 """A pixel has changed if it differs by more than this many gray levels. The best cutoff depends on the sensor noise."""
-SILHOUETTE_CONTEXT = 6
-"""The steps on each side of a window's own in a ``silhouettes`` view."""
 _ACTIVITY_SHAPE = (48, 64)
 # Differences below these fractions of the median brightness are ignored.
 _FOREGROUND_FLOOR = 0.08
 _CHANGE_FLOOR = 0.02
 
 
+def _sampled_median(image: np.ndarray) -> float:
+    """Estimate the median of an image (H, W) from every ninth pixel."""
+    values = np.sort(image[::3, ::3].astype(np.float32), axis=None)
+    return float(values[len(values) // 2])
+
+
 def _soft_mask(difference: np.ndarray, floor: float) -> np.ndarray:
     """Map an absolute difference of images to [0, 1]: 0 up to its noise level, and 1 from twice that."""
-    noise = floor + 2 * sampled_median(difference)
+    noise = floor + 2 * _sampled_median(difference)
     return np.asarray(np.clip(difference / noise - 1, 0, 1))
 
 
@@ -460,7 +461,7 @@ def _measure_blob(difference: np.ndarray, floor: float) -> _Blob:
 def _normalize_exposure(image: np.ndarray) -> np.ndarray:
     """Shrink a uint8 gray image, and divide it by its brightness. The offset limits the gain in the dark."""
     small = resize(image, *_ACTIVITY_SHAPE).astype(np.float32)
-    return small / (sampled_median(small) + 8)
+    return small / (_sampled_median(small) + 8)
 
 
 def _blobs(images: Iterable[np.ndarray]) -> Iterator[tuple[_Blob, _Blob]]:
@@ -540,13 +541,6 @@ def _prepare_pair(frames: tuple[_Frame, _Frame]) -> _Pair:
     return _Pair(frames, resized, changed_pixels, None, resized)
 
 
-def _silhouette_views(pairs: Iterable[_Pair], steps_per_second: float) -> Iterator[np.ndarray]:
-    """Yield the ``silhouettes`` view of each step, from one frame near the center of the step."""
-    frames = (step[len(step) // 2].frames[0].rgb for step in slide(pairs, PAIRS_PER_STEP, PAIRS_PER_STEP))
-    signals = silhouette_signals(frames, steps_per_second)
-    return map(np.array, _neighborhoods(signals, SILHOUETTE_CONTEXT, SILHOUETTE_CONTEXT))
-
-
 def _enclosing_box(motion: np.ndarray, height: int, width: int) -> _Box:
     """Find a box with the shape of the frame around all of a ``_motion_map``, so that no second actor is cut off."""
     top, bottom = (_bounds(motion.sum(axis=1)) + 0.5) / motion.shape[0]
@@ -599,25 +593,21 @@ def _windows(
     frames: Iterable[_Frame], fps: float, window: float, views: Mapping[str, View]
 ) -> Iterator[dict[str, np.ndarray]]:
     """Yield the views of the windows of one length. Each frame forms a pair with the next."""
-    kinds = {view.kind for view in views.values()}
     pairs: Iterator[_Pair] = map(_reusing(_prepare_pair), _spaced_pairs(frames, fps, NUM_PAIRS / window))
-    signals: dict[str, Iterator[np.ndarray]] = {}
-    if "activity" in kinds:
+    contexts: Iterator[Any] = itertools.repeat(None)
+    if any(view.kind == "activity" for view in views.values()):
         pairs, pairs_ahead = itertools.tee(pairs)
-        signals["activity"] = _activity_views(pair.frames[0].resized for pair in pairs_ahead)
-    if "silhouettes" in kinds:
-        pairs, pairs_ahead = itertools.tee(pairs)
-        signals["silhouettes"] = _silhouette_views(pairs_ahead, STEPS_PER_WINDOW / window)
+        contexts = _activity_views(pair.frames[0].resized for pair in pairs_ahead)
     if any(view.zoom for view in views.values()):
         pairs = _follow_subject(pairs)
 
     neighborhoods = _neighborhoods(pairs, _MARGIN_PAIRS, _MARGIN_PAIRS + PAIRS_PER_STEP - 1)
     arrays = {}
     for step, window_pairs in enumerate(itertools.islice(neighborhoods, 0, None, PAIRS_PER_STEP)):
-        contexts = {kind: next(source) for kind, source in signals.items()}
+        context = next(contexts)
         for name, view in views.items():
             if step % view.stride == 0:
-                arrays[name] = contexts[view.kind] if view.kind in contexts else _window_view(window_pairs, view)
+                arrays[name] = context if view.kind == "activity" else _window_view(window_pairs, view)
         yield dict(arrays)
 
 
@@ -636,8 +626,8 @@ def sliding_views(
     """Yield the views of windows along a recording, each as soon as its frames have arrived.
 
     Window i is centered at (i + 0.5) · ``window`` / 4 seconds after the first frame. It needs the frames of half a
-    window after its center, or of 1.6 windows with a ``silhouettes`` view and of 2.3 windows with an ``activity`` view.
-    For a view with a ``min_window``, the longer window counts. Memory is bounded.
+    window after its center, or of 2.3 windows with an ``activity`` view. For a view with a ``min_window``, the
+    longer window counts. Memory is bounded.
 
     Args:
         frames: uint8 RGB frames (H, W, 3). At least two are needed for a window.

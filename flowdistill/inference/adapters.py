@@ -481,7 +481,7 @@ class EventAdapter(ViewAdapter):
         probabilities = hmm.refine(
             probabilities, rows["threshold_logits"], self.model.threshold_weights, self.config.multi_label
         )
-        unfamiliar = hmm.find_unfamiliar(rows["familiarity"] * is_observed, times)
+        unfamiliar = hmm.find_unfamiliar(rows["familiarity"] * is_observed)
         return probabilities, unfamiliar.repeat(PAIRS_PER_STEP)
 
     def _score_recording(self, path: Path, cache: Path) -> tuple[Arrays, Timing]:

@@ -26,7 +26,7 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
-from flowdistill.frames import reader, repeats, silhouettes, views
+from flowdistill.frames import reader, repeats, views
 from flowdistill.inference import averaging, hmm, limits, prediction, requirements
 from flowdistill.inference.adapters import Adapter, ClipAdapter, EventAdapter, ViewAdapter
 from flowdistill.inference.native import LIBRARIES, NativeExport, export_native, run_script
@@ -69,7 +69,7 @@ INT8_TOLERANCE = 0.1
 """The tolerance for int8 models, in which a tiny difference can move an activation to the next quantization level."""
 
 _AXES = {0: "batch", 2: "frames", 3: "height", 4: "width"}
-_SHARED_MODULES = (corruption, frame_filters, requirements, scan, silhouettes, timing, views)
+_SHARED_MODULES = (corruption, frame_filters, requirements, scan, timing, views)
 _EVENT_MODULES = (hmm, reader, repeats, *_SHARED_MODULES)
 _ONNX_FILES = ("model.onnx", *(Path(str(module.__file__)).name for module in _EVENT_MODULES))
 _FILES = ("README.md", "model.safetensors", "model.pt2", *_ONNX_FILES, *(f"{name}_model" for name in LIBRARIES))

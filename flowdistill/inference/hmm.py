@@ -7,15 +7,13 @@ chain per event class otherwise. State 0 is background, followed by ``PHASES`` s
 """
 
 import numpy as np
-from scipy.ndimage import find_objects, label, median_filter
+from scipy.ndimage import median_filter
 from scipy.special import expit, logit
 
 OFFSETS = (-6, -4, -2, 0, 2, 4, 6)
 """Each window predicts (votes on) the steps at these offsets, so that every step is scored with temporal context."""
 PHASES = 3
 """The number of states per event class, which model the beginning, the middle and the end of an event."""
-WARM_UP_SECONDS = 8.0
-"""Background subtraction finds a subject only once it has moved, which normally takes less than this."""
 _GROSS_FAMILIARITY = -1.0
 _MIN_LOGIT = -60.0
 _MIN_PROBABILITY = 1e-4
@@ -170,18 +168,10 @@ def refine(
     return np.column_stack([background, events]).astype(np.float32)
 
 
-def find_unfamiliar(familiarity: np.ndarray, times: np.ndarray) -> np.ndarray:
-    """Convert the familiarity scores of consecutive windows to a mask (T,) of the unfamiliar ones.
+def find_unfamiliar(familiarity: np.ndarray) -> np.ndarray:
+    """Convert the familiarity scores (T,) of consecutive windows to a mask (T,) of the unfamiliar ones.
 
-    Brief dips below zero and the warm-up of the background model are ignored. They occur in the held-out recordings
-    too, so the error estimates include them. A gross change, such as darkness, counts however brief it is.
-
-    Args:
-        familiarity: The scores (T,), which are negative for unfamiliar windows.
-        times: The center (T,) of each window, in seconds after the first frame.
+    Brief dips below zero are ignored. They occur in the held-out recordings too, so the error estimates include them. A
+    gross change, such as darkness, counts however brief it is.
     """
-    is_unfamiliar = median_filter(familiarity, 9) < 0
-    for (run,) in find_objects(label(is_unfamiliar)[0]):
-        is_warm_up = times[run.start] < WARM_UP_SECONDS / 4 and times[run.stop - 1] < min(WARM_UP_SECONDS, times[-1])
-        is_unfamiliar[run] = not is_warm_up
-    return np.asarray(is_unfamiliar | (familiarity < _GROSS_FAMILIARITY))
+    return np.asarray((median_filter(familiarity, 9) < 0) | (familiarity < _GROSS_FAMILIARITY))

@@ -21,7 +21,6 @@ BUILTIN_ENCODERS = {
     "change": "flowdistill.encoders.change:ChangeEncoder",
     "motion": "flowdistill.encoders.motion:MotionEncoder",
     "scene": "flowdistill.encoders.scene:SceneEncoder",
-    "silhouettes": "flowdistill.encoders.silhouettes:SilhouetteEncoder",
 }
 """The class of each encoder. They are imported by name, because planning must not import torch."""
 CHANGED_PIXELS = "change.counts"
@@ -63,7 +62,7 @@ def encoder_names(plugin_encoders: list[str], backbone: str | None, window: floa
     """List the built-in and plug-in encoders of a run. ``window`` is None for clips."""
     names = ["motion", *plugin_encoders]
     if window:
-        names += ["activity", "change", "scene", "silhouettes"]
+        names += ["activity", "change", "scene"]
     if backbone:
         names.append("appearance")
     return sorted(set(names))
@@ -96,14 +95,7 @@ class HeadOptions(Section):
     applies only if the model uses the encoder to classify."""
     tolerance: float | None = None
     """Flag a video as unfamiliar if its Euclidean distance from all training videos exceeds this value, or up to twice
-    this value if the training videos are diverse. This suits cheap measurements, since the encoder then always runs,
-    unless the output is ``auxiliary``."""
-    min_support: float = 0.0
-    """With ``tolerance``, a training sample counts only if at least this fraction of all samples lies within half
-    that distance. Use this for a measurement that is 0 when it fails. It is ignored if it often fails in training."""
-    masked: bool = False
-    """With ``tolerance``, the last value of the output is a mask. A sample is checked only if it is 1, but all training
-    samples serve as references. The output is ignored unless the mask is 1 in most samples of some class."""
+    this value if the training videos are diverse. This suits cheap measurements, since the encoder then always runs."""
     auxiliary: bool = False
     """For recordings, drop the encoder unless it improves event detection. Use this for indirect cues like context."""
 

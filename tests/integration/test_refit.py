@@ -104,7 +104,7 @@ def video_bytes(kind: str, seed: int) -> bytes:
 
 @pytest.fixture(autouse=True)
 def cheap_fit(monkeypatch: pytest.MonkeyPatch) -> None:
-    expensive = {"motion", "activity", "silhouettes"}
+    expensive = {"motion", "activity"}
     monkeypatch.setattr(train, "encoder_names", lambda *arguments: sorted(set(encoder_names(*arguments)) - expensive))
     monkeypatch.setattr(timelines, "timelines_report", lambda *_, **__: "")
     # Even these short recordings then have several blocks from which to resume.

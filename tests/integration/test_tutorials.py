@@ -79,10 +79,7 @@ def test_recordings_are_not_divided_and_every_frame_gets_probabilities(recording
         )
         is_clear = (frames[label] - threshold).abs() > 1e-4
         assert label == "background" or ((frames[label] >= threshold) == inside)[is_clear].all()
-    width = sum(
-        {"activity": 266, "change": 80, "motion": 6528, "silhouettes": 195}[feature.encoder]
-        for feature in config.features
-    )
+    width = sum({"activity": 266, "change": 80, "motion": 6528}[feature.encoder] for feature in config.features)
     assert np.load(recordings / "features/long.npy").shape == (-(-num_frames // 8), width)
 
 

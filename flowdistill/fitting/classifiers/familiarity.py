@@ -12,8 +12,6 @@ from flowdistill.runs.spec import FeatureSpec
 
 _MAX_SAMPLES = 3000
 _MAX_QUERIES = 500
-_MAX_ALARM_RATE = 0.05
-_MIN_CLASS_COVERAGE = 2 / 3
 _MAX_REFERENCE_VALUES = 4_000_000
 
 
@@ -53,48 +51,22 @@ def fit_neighbors(features: np.ndarray, groups: np.ndarray) -> Neighbors:
     return Neighbors(sample[kept].astype(np.float16), float(low - max(0.25 * (median - low), 1e-3)))
 
 
-def fit_radius(
-    features: np.ndarray, groups: np.ndarray, tolerance: float, min_support: float = 0.0
-) -> Neighbors | None:
+def fit_radius(features: np.ndarray, groups: np.ndarray, tolerance: float) -> Neighbors:
     """Fit a detector that compares measurements by Euclidean distance. Its similarity is the negative distance.
 
     Args:
         features: The features (N, D) of the training samples.
         groups: The group of each sample, of shape (N,).
         tolerance: The minimum radius. The radius can grow to twice this value if the groups differ from each other.
-        min_support: The fraction of the samples that must lie within half the ``tolerance`` of a reference, as for a
-            core point of DBSCAN. It keeps the failures of a measurement in the training videos from becoming familiar.
-            A sample whose first value is 0 then counts as a failure too.
-
-    Returns:
-        The detector, or None if ``min_support`` is set and the measurement is too erratic to be checked.
     """
-    is_reference = np.ones(len(features), bool)
-    if min_support:
-        is_reference = (cdist(features, features) <= tolerance / 2).mean(axis=1) >= min_support
-        # If an empty scene could be a reference, the rare visits of a subject would be flagged.
-        is_reference &= features[:, 0] != 0
-    references = features[is_reference]
-
     queries = evenly_spaced(np.arange(len(features)), _MAX_QUERIES)
-    distances = cdist(features[queries], references)
+    distances = cdist(features[queries], features)
     if len(np.unique(groups)) > 1:
-        distances[groups[queries, None] == groups[is_reference]] = np.inf
+        distances[groups[queries, None] == groups] = np.inf
     nearest = distances.min(axis=1, initial=np.inf).clip(max=3 * tolerance)
     # With a higher quantile, a single unusual training recording would widen the radius.
     radius = np.clip(1.25 * np.quantile(nearest, 0.9), tolerance, 2 * tolerance)
-
-    # The median over groups tolerates a few training recordings that are disturbed themselves.
-    alarm_rates = [np.mean(nearest[groups[queries] == group] > radius) for group in np.unique(groups[queries])]
-    if min_support and np.median(alarm_rates) > _MAX_ALARM_RATE:
-        return None
-    return Neighbors(references.astype(np.float16), -float(radius))
-
-
-def _covers_a_class(mask: np.ndarray, classes: np.ndarray) -> bool:
-    """Return whether a mask (N,) is set in most samples of some class. In ``classes`` (N, G), background is 0."""
-    coverages = [mask[chain == label].mean() for chain in classes.T for label in np.unique(chain[chain > 0])]
-    return bool(max(coverages, default=0) >= _MIN_CLASS_COVERAGE)
+    return Neighbors(features.astype(np.float16), -float(radius))
 
 
 def fit_detectors(
@@ -120,15 +92,8 @@ def fit_detectors(
         head = feature.head
         is_used = feature.view in used_views
         has_detector = any(other.encoder == feature.encoder for other in detectors)
-        if head.tolerance and (is_used or not head.auxiliary):
-            values = source.features(name, model.targets.ids, rows)
-            if head.masked:
-                values, mask = values[:, :-1], values[:, -1]
-                if not _covers_a_class(mask, model.targets.classes_of(model.targets.states[rows])):
-                    continue
-            neighbors = fit_radius(values, groups, head.tolerance, head.min_support)
-            if neighbors:
-                detectors[feature] = neighbors
+        if head.tolerance:
+            detectors[feature] = fit_radius(source.features(name, model.targets.ids, rows), groups, head.tolerance)
         elif head.familiarity and is_used and not has_detector:
             detectors[feature] = fit_neighbors(source.features(name, model.targets.ids, rows), groups)
     return detectors

@@ -105,12 +105,11 @@ def _timelines(steps: Steps, probabilities: np.ndarray, familiarity: np.ndarray)
     timelines = {}
     for id, recording in steps.recordings.items():
         scores = familiarity[steps.rows[id]]
-        times = (np.arange(len(scores)) + 0.5) / steps.fps
         timelines[id] = Timeline(
             video=recording.file,
             classes=steps.classes,
             probabilities=probabilities[steps.rows[id]].reshape(-1, len(steps.classes)),
-            unfamiliar=hmm.find_unfamiliar(scores, times).repeat(PAIRS_PER_STEP),
+            unfamiliar=hmm.find_unfamiliar(scores).repeat(PAIRS_PER_STEP),
             fps=steps.fps * PAIRS_PER_STEP,
             start=steps.timings[id].start,
             multi_label=steps.multi_label,

@@ -21,8 +21,3 @@ def test_the_scene_layout_is_sensitive_to_camera_rotation_but_not_to_exposure():
     scene = (8 * torch.arange(32, dtype=torch.uint8)).view(1, 32, 1, 1).expand(1, 32, 32, 3)
     layout, darker, turned = (encoder(view)["layout"] for view in (scene, scene // 2, scene.transpose(1, 2)))
     assert layout.dist(darker) < encoder.outputs["layout"].tolerance < layout.dist(turned)
-
-
-def test_a_masked_sample_is_never_unfamiliar():
-    familiarity = Familiarity(torch.zeros(1, 2), torch.tensor(-1.0), HeadOptions(tolerance=1, masked=True))
-    assert familiarity(torch.tensor([[3.0, 4, 1], [3, 4, 0]])).tolist() == [-4, 0]

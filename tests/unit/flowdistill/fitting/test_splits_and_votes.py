@@ -1,7 +1,6 @@
 """Compare folds, sample weights, neighbor votes and calibration with closed forms and plain loops."""
 
 import itertools
-from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -31,7 +30,7 @@ from flowdistill.fitting.classifiers.cross_validation import (
 from flowdistill.fitting.classifiers.familiarity import fit_detectors, fit_neighbors
 from flowdistill.fitting.classifiers.targets import NO_FOLD, UNKNOWN, Split, Targets, evenly_spaced
 from flowdistill.fitting.clips import inner_folds, split_videos
-from flowdistill.runs.spec import FeatureSpec, HeadOptions
+from flowdistill.runs.spec import HeadOptions
 from pipeline_lib.utils.errors import TooFewLabels
 
 
@@ -311,16 +310,3 @@ def test_each_used_encoder_gets_one_cosine_detector_and_each_measurement_a_radiu
 
 def test_identical_training_samples_stay_familiar_despite_rounding():
     assert 0.99 < fit_neighbors(np.ones((4, 3)), np.arange(4)).threshold < 1 - np.finfo(np.float16).eps / 2
-
-
-@pytest.mark.parametrize(("is_used", "covers_a_class"), [(True, True), (True, False), (False, True)])
-def test_an_auxiliary_masked_measurement_is_checked_only_if_it_matters_to_the_model(is_used, covers_a_class):
-    labels = np.arange(20) % 2
-    head = HeadOptions(tolerance=1, masked=True, auxiliary=True)
-    feature = FeatureSpec(encoder="silhouettes", view="silhouettes", output="object", head=head)
-    values = np.column_stack([np.zeros(20), labels if covers_a_class else np.arange(20) % 4 < 2])
-    source = SimpleNamespace(specs={feature.name: feature}, features=lambda _name, _ids, rows: values[rows])
-    videos = labeled_videos(classes(labels))
-    model = SplitModel(videos.targets, videos.split(np.arange(18), np.arange(18, 20), class_weights=False))
-    fusion = FusionWeights({HeadKey(feature): np.ones(1)} if is_used else {}, np.zeros((1, 2)))
-    assert bool(fit_detectors(model, fusion, source)) == (is_used and covers_a_class)

@@ -93,18 +93,3 @@ def test_neither_one_group_nor_one_outlier_widens_the_familiar_radius():
     for groups in (np.zeros(20), np.arange(20)):
         assert fit_radius(features, groups, tolerance=0.3).threshold == -0.3
     assert fit_radius(10 * features, np.arange(20), tolerance=0.3).threshold == -0.6
-
-
-def test_failures_of_a_measurement_do_not_become_familiar_and_an_erratic_one_is_not_checked():
-    groups = np.arange(200) // 40
-    features = np.ones((200, 1))
-    # The measurement fails at the start of each recording, and during half of the first one.
-    features[::40] = features[:20] = 0
-    assert fit_radius(features, groups, tolerance=0.2).references.min() == 0
-    assert fit_radius(features, groups, tolerance=0.2, min_support=0.2).references.min() == 1
-
-    features[::10] = 0
-    assert fit_radius(features, groups, tolerance=0.2, min_support=0.2) is None
-    # In a scene that is almost always empty, the visits of a subject must not be flagged.
-    visits = np.arange(200)[:, None] % 40 == 0
-    assert fit_radius(visits.astype(float), groups, tolerance=0.2, min_support=0.2) is None

@@ -220,7 +220,6 @@ def test_a_classifier_skips_stream_windows_with_more_than_a_quarter_missing(cloc
 def test_a_detector_streams_the_centers_of_its_steps(clock_model, every, interval, monkeypatch):
     # The stream must outlast the history.
     monkeypatch.setattr(adapters, "_HISTORY_STEPS", 12)
-    monkeypatch.setattr(adapters.hmm, "WARM_UP_SECONDS", 0)
     predictions = list(clock_model(finds_events=True).stream(FRAMES, every=every))
     seconds = np.arange(0.2, 6.4, interval)
     assert [prediction.second for prediction in predictions] == pytest.approx(seconds)

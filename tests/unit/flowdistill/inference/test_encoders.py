@@ -247,14 +247,14 @@ def test_each_built_in_feature_has_its_documented_role():
 
     clips = roles(["motion"], CLIPS)
     assert clips["familiarity"] == {"motion.mirrored", "motion_zoom.mirrored"} and not clips["standardize"]
-    recordings = roles(["activity", "change", "motion", "scene", "silhouettes"], RECORDINGS)
+    recordings = roles(["activity", "change", "motion", "scene"], RECORDINGS)
     assert recordings["ridge"] == {"activity.context", "motion_zoom.plain"}
     assert recordings["random_features"] == {"activity.context"}
-    assert recordings["trees"] == {"activity.context", "silhouettes.context"}
-    assert recordings["auxiliary"] == {*recordings["trees"], "silhouettes.object"}
+    assert recordings["trees"] == {"activity.context"}
+    assert recordings["auxiliary"] == {"activity.context"}
     assert "motion_zoom.plain" not in recordings["standardize"]
     assert not Encoders(["scene"], RECORDINGS, CPU).views["scene"].normalize
-    for name in ("activity", "change", "silhouettes"):
+    for name in ("activity", "change"):
         with pytest.raises(UserError, match=name):
             roles([name], CLIPS)
 

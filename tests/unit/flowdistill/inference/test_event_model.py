@@ -63,7 +63,7 @@ def predicted_events(result: flowdistill.FitResult) -> list[tuple[float, float]]
 
 def test_freezing_is_detected_at_sub_step_resolution_without_running_a_network(freezing):
     np.testing.assert_allclose(predicted_events(freezing), NEW_EVENTS, atol=0.14)
-    assert set(freezing.model.model.encoders.modules) == {"change", "scene", "silhouettes"}
+    assert set(freezing.model.model.encoders.modules) == {"change", "scene"}
     assert read_results(freezing.weights).models["changed pixels"]["accuracy"] > 0.95
 
 

@@ -56,19 +56,13 @@ def test_resampling_and_cropping_keep_the_clock():
         pytest.param(10, 14, -0.1, False, id="brief"),
         pytest.param(10, 15, -0.1, True, id="sustained"),
         pytest.param(10, 11, -3, True, id="brief but gross"),
-        pytest.param(0, 12, -0.1, False, id="warm-up"),
-        pytest.param(0, 12, -3, True, id="gross during the warm-up"),
-        pytest.param(0, 20, -0.1, True, id="longer than a warm-up"),
+        pytest.param(0, 12, -0.1, True, id="at the start"),
     ],
 )
 def test_only_sustained_or_gross_unfamiliarity_is_flagged(first, end, score, is_flagged):
     familiarity = np.zeros(30)
     familiarity[first:end] = score
-    np.testing.assert_array_equal(find_unfamiliar(familiarity, np.arange(30) / 2), (familiarity < 0) & is_flagged)
-
-
-def test_a_short_video_that_stays_unfamiliar_is_not_a_warm_up():
-    assert find_unfamiliar(np.full(10, -0.1), np.arange(10) / 2).all()
+    np.testing.assert_array_equal(find_unfamiliar(familiarity), (familiarity < 0) & is_flagged)
 
 
 def test_times_are_given_in_milliseconds():
