@@ -28,7 +28,7 @@ from student import paired_difference, pooled_test_videos
 
 from flowdistill.encoders.base import limited_threads
 from flowdistill.encoders.store import FeatureStore
-from flowdistill.fitting.classifiers.cross_validation import cross_validate
+from flowdistill.fitting.classifiers.cross_validation import SplitModel, cross_validate
 from flowdistill.fitting.clips import LabeledVideos, predict_held_out
 from flowdistill.fitting.run_folder import open_run
 from flowdistill.frames.views import sample_views
@@ -118,7 +118,7 @@ def measure(media: Path, dataset: str, run: Path, options: Sequence[str]) -> dic
     for table in tables:
         subsets = paths.map(table.set_index("path")["subset"])
         splits.append(videos.split(np.flatnonzero(subsets == "train"), np.flatnonzero(subsets == "test"), True))
-    models = cross_validate(videos.targets, splits, store)
+    models = cross_validate(videos.targets, splits, store, SplitModel)
 
     def predict(fold: int, encoders: list[str] | None) -> dict[str, str]:
         rows, _, decisions = predict_held_out(videos, models[splits[fold]], encoders)

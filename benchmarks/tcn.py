@@ -17,9 +17,9 @@ import torch.nn.functional as F
 from common import log
 from torch import Tensor, nn
 
+from flowdistill.events.hmm import posterior
+from flowdistill.events.metrics import segmental_f1
 from flowdistill.frames.sliding_windows import VideoReader
-from flowdistill.inference.hmm import posterior
-from flowdistill.inference.segmentation import segmental_f1
 from flowdistill.inference.timeline import Timeline
 from pipeline_lib.config.data import FrameFormat
 

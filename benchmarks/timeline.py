@@ -33,15 +33,18 @@ from accuracy import FLOWDISTILL, MEDIA, folds_table
 from common import emit, log
 from tcn import predict_held_out
 
-from flowdistill.fitting.labels.recording import active
-from flowdistill.fitting.recordings import sampling
+from flowdistill.encoders.base import limited_threads
+from flowdistill.events import sampling
+from flowdistill.events.labels import read_recordings
+from flowdistill.events.metrics import OVERLAPS, edit_score, segmental_f1
+from flowdistill.events.recording import active
+from flowdistill.events.train import FittedEvents, fit_timelines
 from flowdistill.fitting.run_folder import open_run
-from flowdistill.fitting.train import train
 from flowdistill.frames.sliding_windows import VideoReader
 from flowdistill.inference.events import Event, Span, merge_spans, subtract_spans
-from flowdistill.inference.segmentation import OVERLAPS, edit_score, segmental_f1, segments
-from flowdistill.inference.timeline import Timeline
+from flowdistill.inference.timeline import Timeline, segments
 from flowdistill.runs.layout import RunLayout
+from flowdistill.runs.options import read_options
 from pipeline_lib.datasets.reserved_labels import ANNOTATED, BACKGROUND
 
 RECORDINGS = {
@@ -161,12 +164,18 @@ def score(timelines: list[Timeline], labels: dict[str, Timeline], videos: set[st
     return results | totals(*seconds, expected.classes[1:])
 
 
+def train_again(run: Path) -> FittedEvents:
+    """Train the model of a finished run on its cached features."""
+    with limited_threads(1):
+        return fit_timelines(open_run(run), read_recordings(read_options(run)))
+
+
 def learning_curve(run: Path, limits: Sequence[int]) -> dict[int, float]:
     """Return the held-out F1@0.5 of a finished run for other limits on the number of training steps."""
     scores = {}
     for limit in limits:
         with patch.object(sampling, "DEFAULT_STEPS", limit):
-            scores[limit] = round(100 * train(open_run(run)).results.score, 1)
+            scores[limit] = round(100 * train_again(run).results.score, 1)
     return scores
 
 
@@ -189,7 +198,7 @@ def accuracy(listing: Path, folder: Path, backbone: str, arguments: argparse.Nam
     feature_bytes = sum(path.stat().st_size for path in RunLayout(run).root.rglob("*.npz"))
 
     # A run keeps only the predicted events, so the model is trained again for their probabilities.
-    fitted = train(open_run(run))
+    fitted = train_again(run)
     evaluation = fitted.results
     held_out = fitted.predictions
     models = {"fit": held_out}

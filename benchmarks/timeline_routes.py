@@ -20,8 +20,8 @@ from common import emit, log, read_results
 from timeline import RECORDINGS, read_labels
 
 import flowdistill
+from flowdistill.events.metrics import segmental_f1
 from flowdistill.inference.events import Span, merge_spans, subtract_spans
-from flowdistill.inference.segmentation import segmental_f1
 from flowdistill.inference.timeline import Timeline
 from pipeline_lib.datasets.reserved_labels import BACKGROUND
 from pipeline_lib.metrics.intervals import percentile_interval, resamples

@@ -3,6 +3,7 @@
 import gc
 import os
 from collections.abc import Generator, Iterator
+from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
@@ -43,6 +44,8 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
             item.add_marker(pytest.mark.slow)
         if "soak" in item.keywords and not config.getoption("--soak"):
             item.add_marker(pytest.mark.skip(reason="runs in make soak"))
+        if item.get_closest_marker("events") and not find_spec("flowdistill.events"):
+            item.add_marker(pytest.mark.skip(reason="needs flowdistill/events"))
         if "media" in item.fixturenames:
             item.add_marker(pytest.mark.media)
         if item.get_closest_marker("media") and not MEDIA.is_dir():

@@ -148,8 +148,6 @@ class Classify(BaseModel):
         """Load the models."""
         predictor = self.load(options)
         predictor.check_classifier(self.num_clips, self.num_crops)
-        if predictor.finds_events:
-            raise UserError(f"{predictor.name} detects events in long recordings. Add --timeline to use it.")
 
         def run(clip: Clip) -> BatchRecord:
             video = video_of(clip)

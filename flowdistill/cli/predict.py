@@ -341,11 +341,8 @@ def _timeline_writers(
     return writers
 
 
-def _warn_of_short_videos(window: float, timelines: Sequence["Timeline"]) -> None:
-    """Point out videos that are shorter than the context of an event model with windows of this many seconds."""
-    from flowdistill.frames.views import CONTEXT_BEFORE, STEPS_PER_WINDOW
-
-    context = CONTEXT_BEFORE * window / STEPS_PER_WINDOW
+def _warn_of_short_videos(context: float, timelines: Sequence["Timeline"]) -> None:
+    """Point out videos that are shorter than the seconds of context that a model uses."""
     names = [Path(timeline.video).name for timeline in timelines if timeline.seconds < context]
     if names:
         print(
@@ -368,8 +365,8 @@ def _write_timelines(
     from flowdistill.inference import timeline_files as files
     from flowdistill.inference.limits import WarningSummary
 
-    predictor.check_classifier(settings["num_clips"], settings["num_crops"])
-    predictor.check_windows(settings["window"], settings["every"])
+    predictor.check_windows(**settings)
+    predictor.check_threshold(threshold)
     problems = expand_clips(patterns)
     refuse_segments(problems, "--timeline")
     videos = [str(video) for video, problem in problems.items() if not problem]
@@ -379,8 +376,6 @@ def _write_timelines(
         return 1
 
     writers = _timeline_writers(outputs, probabilities, videos, predictor.classes)
-    if not predictor.finds_events:
-        common.reject_options("a model of trimmed clips", threshold=threshold)
 
     # Scored windows are cached until the outputs are written, so that an interrupted command can resume.
     cache = writers[0][0].with_name(f".{writers[0][0].name}.part") if writers else None
@@ -398,8 +393,7 @@ def _write_timelines(
         timelines.append(replace(timeline, threshold=threshold or timeline.threshold))
 
     warnings.print()
-    if predictor.finds_events:
-        _warn_of_short_videos(predictor.config.window, timelines)
+    _warn_of_short_videos(predictor.context_seconds, timelines)
     if not writers:
         files.write_events(sys.stdout, timelines, Path())
     elif timelines:

@@ -8,18 +8,15 @@ from torch import Tensor
 from flowdistill.encoders.backbones import backbone_digest, is_experiment
 from flowdistill.encoders.base import FrozenEncoder
 from flowdistill.encoders.experiment import FrozenExperiment
-from flowdistill.frames.views import DEFAULT_WINDOW, View
+from flowdistill.frames.views import View
 from flowdistill.runs.spec import EncoderOptions, HeadOptions
-from pipeline_lib.utils.errors import UserError
-
-STEPS_PER_VIEW = 3
-"""The number of consecutive windows that share one view. A backbone is much slower than the other encoders."""
 
 
 class AppearanceEncoder(FrozenEncoder):
     """Applies a ``FrozenBackbone`` or a ``FrozenExperiment``."""
 
     network: Any
+    max_frames: int | None = None
 
     def __init__(self, options: EncoderOptions) -> None:
         super().__init__(options)
@@ -29,9 +26,9 @@ class AppearanceEncoder(FrozenEncoder):
             self._load_hub_model(options)
 
     def _load_experiment(self, options: EncoderOptions) -> None:
-        self.network = FrozenExperiment(Path(str(options.backbone)), is_recording=bool(options.window))
+        self.network = FrozenExperiment(Path(str(options.backbone)), self.max_frames)
         whole = self.network.view
-        self.views = [whole] if options.window else [whole, whole._replace(zoom=True)]
+        self.views = [whole, whole._replace(zoom=True)]
         outputs = dict.fromkeys(self.network.outputs, HeadOptions())
         self.outputs = outputs | {"global": HeadOptions(logistic=True, familiarity=True)}
 
@@ -45,15 +42,7 @@ class AppearanceEncoder(FrozenEncoder):
         outputs["global"] = HeadOptions(logistic=True, familiarity=True)
 
         whole = View("frames", num_frames=self.network.num_frames, side=self.network.side)
-        if options.window:
-            if not self.network.backbone.embeds_frames:
-                raise UserError(f"{options.backbone} takes only clips. For recordings, use X-CLIP or an image model.")
-            self.views = [whole._replace(num_frames=2, stride=STEPS_PER_VIEW, min_window=DEFAULT_WINDOW)]
-            # Two neighboring frames are too few to estimate a trend.
-            outputs.pop("trend", None)
-            # A view spans several steps, so it can blur the boundaries of events.
-            outputs = {name: head.model_copy(update={"auxiliary": True}) for name, head in outputs.items()}
-        elif self.network.backbone.family == "vjepa2":
+        if self.network.backbone.family == "vjepa2":
             # A second view would double the time of the whole fit.
             self.views = [whole._replace(zoom=True)]
         else:

@@ -16,7 +16,7 @@ from torch import Tensor, nn
 from flowdistill.encoders.backbones import backbone_modules
 from flowdistill.encoders.registry import check_encoder_unedited
 from flowdistill.frames.views import View
-from flowdistill.runs.spec import BUILTIN_ENCODERS, EncoderOptions, EncoderRecord, FeatureSpec, HeadOptions
+from flowdistill.runs.spec import EncoderOptions, EncoderRecord, FeatureSpec, HeadOptions
 from pipeline_lib.artifacts.checksums import digest
 from pipeline_lib.artifacts.fingerprint import PLUGIN_PREFIX, code_identity, plugin_hashes
 from pipeline_lib.artifacts.plugin_reads import recording_reads, undeclared_reads
@@ -78,10 +78,12 @@ class FrozenEncoder(nn.Module):
         return dict(self(torch.from_numpy(view).to(device)))
 
 
-def encoder_class(name: str) -> type[FrozenEncoder]:
+def encoder_class(name: str, options: EncoderOptions) -> type[FrozenEncoder]:
     """Return the class of a built-in or registered encoder, without importing the other encoders."""
-    if name in BUILTIN_ENCODERS:
-        encoder = pkgutil.resolve_name(BUILTIN_ENCODERS[name])
+    if name in options.builtin and name in PLUGINS["encoder"]:
+        raise UserError(f"A plug-in registers the encoder `{name}`, but that name is built in. Rename the encoder.")
+    if name in options.builtin:
+        encoder = pkgutil.resolve_name(options.builtin[name])
     elif name in PLUGINS["encoder"]:
         encoder = PLUGINS["encoder"][name].function
     else:
@@ -93,14 +95,16 @@ def encoder_class(name: str) -> type[FrozenEncoder]:
 
 def _options_for(name: str, options: EncoderOptions) -> EncoderOptions:
     """Hide the backbone from plug-ins, because it is not part of the cache key of their features."""
-    return options if name in BUILTIN_ENCODERS else EncoderOptions(window=options.window)
+    return options if name in options.builtin else EncoderOptions(window=options.window)
 
 
 def _build_encoder(name: str, options: EncoderOptions) -> FrozenEncoder:
     """Build an encoder. Raise ``UserError`` if it reads a file that neither ``DATA_FILES`` nor ``identity`` covers."""
-    cls = encoder_class(name)
+    cls = encoder_class(name, options)
+    if name in options.builtin:
+        return cls(options)
     options = _options_for(name, options)
-    if name in BUILTIN_ENCODERS or cls.identity(options):
+    if cls.identity(options):
         return cls(options)
 
     with recording_reads():
@@ -122,7 +126,7 @@ def plugin_source(name: str) -> list[str]:
 
 def encoder_identity(name: str, options: EncoderOptions) -> dict[str, Any]:
     """Return an encoder's ``identity`` after a JSON round trip. For a plug-in, add the hashes of its files."""
-    identity = encoder_class(name).identity(_options_for(name, options))
+    identity = encoder_class(name, options).identity(_options_for(name, options))
     for module in plugin_modules("encoder", name):
         if module == f"{PLUGIN_PREFIX}__main__":
             raise UserError(
@@ -133,7 +137,7 @@ def encoder_identity(name: str, options: EncoderOptions) -> dict[str, Any]:
         # File names are left out, so that moving or renaming a plug-in does not invalidate its features.
         hashes = sorted(plugin_hashes(module.removeprefix(PLUGIN_PREFIX)).values())
         identity = {**identity, "code": [identity["code"], *hashes] if "code" in identity else hashes}
-        if encoder_class(name).is_saved_with_model:
+        if encoder_class(name, options).is_saved_with_model:
             identity["source"] = plugin_source(name)
     try:
         return dict(json.loads(json.dumps(identity, allow_nan=False)))
@@ -144,14 +148,16 @@ def encoder_identity(name: str, options: EncoderOptions) -> dict[str, Any]:
 @cache
 def _code_digest(modules: tuple[str, ...]) -> str:
     # Files that are edited later do not change the code that this process runs.
-    return digest(code_identity("embed", ["flowdistill.fitting.features.embed", *modules]))
+    return digest(code_identity("embed", modules))
 
 
-def encoder_code(name: str, backbone: str | None = None) -> str:
-    """Hash the library code that computes an encoder's features, including the network of the run's ``backbone``."""
-    modules = [BUILTIN_ENCODERS[name].partition(":")[0]] if name in BUILTIN_ENCODERS else []
+def encoder_code(name: str, options: EncoderOptions) -> str:
+    """Hash the library code that computes an encoder's features, including the network of the run's backbone."""
+    modules = [options.embed_module]
+    if name in options.builtin:
+        modules += [cls.__module__ for cls in encoder_class(name, options).__mro__ if issubclass(cls, FrozenEncoder)]
     if name == "appearance":
-        modules += backbone_modules(backbone)
+        modules += backbone_modules(options.backbone)
     return _code_digest(tuple(modules))
 
 
@@ -169,7 +175,7 @@ def encoder_record(
     return EncoderRecord(
         name=name,
         identity=encoder_identity(name, options),
-        code=encoder_code(name, options.backbone),
+        code=encoder_code(name, options),
         frame_format=frame_format,
         on_decode_error=on_decode_error,
         window=options.window,
@@ -223,8 +229,10 @@ class Encoders:
         encoder.eval().requires_grad_(False).to(self._device_of(encoder))
         if not getattr(encoder, "views", None) or not getattr(encoder, "outputs", None):
             raise UserError(f"The encoder `{name}` must set `views` and `outputs` (docs/plugins.md).")
-        if not options.window and not all(view.has_images for view in encoder.views):
-            raise UserError(f"The encoder `{name}` needs recordings with events. Leave it out for clips.")
+        for view in encoder.views:
+            if view.kind not in options.view_kinds:
+                kinds = ", ".join(options.view_kinds)
+                raise UserError(f"The encoder `{name}` needs `{view.kind}` views, but these videos have only {kinds}.")
 
         self.modules[name] = encoder
         self.features[name] = []
@@ -268,16 +276,7 @@ class Encoders:
         return features
 
     @torch.inference_mode()
-    def encode_windows(self, windows: Iterable[Mapping[str, np.ndarray]]) -> Iterator[dict[str, np.ndarray]]:
-        """Encode consecutive windows from ``sliding_views``. Yield one dict of float16 features (D,) per window."""
-        caches: dict[str, dict[Any, Any]] = {name: {} for name in self.views}
-        previous_views: Mapping[str, np.ndarray] = {}
-        features: dict[str, np.ndarray] = {}
-        for views in windows:
-            for name, view in views.items():
-                if view is not previous_views.get(name):
-                    encoder = self._by_view[name]
-                    outputs = encoder.encode_window(view, caches[name], self._device_of(encoder))
-                    features |= self._to_arrays(name, outputs)
-            previous_views = views
-            yield dict(features)
+    def encode_window(self, name: str, view: np.ndarray, cache: dict[Any, Any]) -> dict[str, np.ndarray]:
+        """Apply ``FrozenEncoder.encode_window`` to the view ``name``, and return float16 features (D,)."""
+        encoder = self._by_view[name]
+        return self._to_arrays(name, encoder.encode_window(view, cache, self._device_of(encoder)))

@@ -34,7 +34,7 @@ class FrozenExperiment(nn.Module):
 
     Args:
         weights: The experiment's weights file.
-        is_recording: Whether the samples are windows of a recording instead of clips.
+        max_frames: A limit on the frames of a view. It does not apply to a network that needs a fixed number.
 
     Attributes:
         view: The input that ``embed`` expects.
@@ -42,16 +42,15 @@ class FrozenExperiment(nn.Module):
             of the middle endpoint, which is less specific to the classes of the experiment.
     """
 
-    def __init__(self, weights: Path, is_recording: bool) -> None:
+    def __init__(self, weights: Path, max_frames: int | None = None) -> None:
         super().__init__()
         self.network, config = load_backbone(weights)
         self.network.remove_classifier()
         sampling = config.sampling or _IMAGE_SAMPLING
         self._side = sampling.crop
         self._num_frames = sampling.num_frames
-        if is_recording and self.network.input.num_frames is None:
-            # A window contains only NUM_PAIRS distinct time points, and repeating frames would hide the motion.
-            self._num_frames = min(self._num_frames, NUM_PAIRS)
+        if max_frames and self.network.input.num_frames is None:
+            self._num_frames = min(self._num_frames, max_frames)
 
         takes_pairs = self.network.input.takes_pairs
         self.view = View("pairs") if takes_pairs else View("frames", num_frames=self._num_frames, side=self._side)

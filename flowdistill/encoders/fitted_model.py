@@ -8,12 +8,10 @@ the following tensors, where NAME is a ``FeatureSpec.name``:
 - ``NAME.trees.…``: the fields of ``fitting.classifiers.trees.TreeArrays``, for a head of boosted trees.
 - ``NAME.references`` and ``NAME.threshold`` for ``Familiarity``.
 - ``encoders.ENCODER.…``: the encoders that are saved with the model.
-- ``hmm.…``: the arguments of ``hmm.decode``, for a model of events.
-- ``thresholds.weight``, ``thresholds.bias`` and ``thresholds.blend_weights``, if the model thresholds changed pixels.
 """
 
 import logging
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from functools import cached_property
 
 import numpy as np
@@ -22,14 +20,15 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 
 from flowdistill.encoders.base import Encoders, encoder_class, encoder_code, encoder_identity, plugin_source
-from flowdistill.frames.views import PAIRS_PER_STEP, View
-from flowdistill.runs.spec import BUILTIN_ENCODERS, CHANGED_PIXELS, FusedConfig, HeadOptions
+from flowdistill.frames.views import View
+from flowdistill.runs.spec import FusedConfig, HeadOptions
 from pipeline_lib.utils.errors import UserError
 
 logger = logging.getLogger(__name__)
 
 
-def _with_prefix(tensors: Mapping[str, Tensor], prefix: str) -> dict[str, Tensor]:
+def with_prefix(tensors: Mapping[str, Tensor], prefix: str) -> dict[str, Tensor]:
+    """Select the tensors whose names start with ``prefix``, and remove it from their names."""
     return {name.removeprefix(prefix): value for name, value in tensors.items() if name.startswith(prefix)}
 
 
@@ -113,26 +112,22 @@ class FusedHeads(nn.Module):
     """
 
     bias: Tensor
-    threshold_weight: Tensor
-    threshold_bias: Tensor
+    outputs: tuple[str, ...] = ("probabilities", "familiarity")
 
     def __init__(self, config: FusedConfig, tensors: Mapping[str, Tensor]) -> None:
         super().__init__()
         self.config = config
         self.inputs = {feature.name: feature for feature in (*config.features, *config.familiarity)}
-        self.outputs = ["scores", "familiarity", *(["threshold_logits"] if config.finds_events else [])]
         self.register_buffer("bias", tensors["bias"])
-        self.register_buffer("threshold_weight", tensors.get("thresholds.weight"))
-        self.register_buffer("threshold_bias", tensors.get("thresholds.bias"))
 
         self.heads = nn.ModuleList()
         self._head_inputs = []
         for feature in config.features:
-            own_tensors = _with_prefix(tensors, f"{feature.name}.")
+            own_tensors = with_prefix(tensors, f"{feature.name}.")
             if "weight" in own_tensors:
                 self.heads.append(_LinearHead(own_tensors["weight"], own_tensors.get("frequencies")))
                 self._head_inputs.append(feature.name)
-            if trees := _with_prefix(own_tensors, "trees."):
+            if trees := with_prefix(own_tensors, "trees."):
                 self.heads.append(_TreeHead(**trees))
                 self._head_inputs.append(feature.name)
 
@@ -142,13 +137,8 @@ class FusedHeads(nn.Module):
             self.familiarities.append(Familiarity(references, tensors[f"{feature.name}.threshold"], feature.head))
         self.eval()
 
-    def forward(self, *inputs: Tensor) -> tuple[Tensor, ...]:
-        """Classify float32 features (D,).
-
-        Returns:
-            The class probabilities (num_classes,) of a clip or the scores (O, G, S) of a window, followed by the lowest
-            ``Familiarity`` score as a scalar. An event detector also returns the threshold logits for ``hmm.refine``.
-        """
+    def _score(self, inputs: Sequence[Tensor]) -> tuple[Tensor, Tensor]:
+        """Map the features (D,) of a sample to its scores (O, G, S) and its lowest ``Familiarity`` score."""
         features = dict(zip(self.inputs, inputs, strict=True))
         scores = self.bias
         for name, head in zip(self._head_inputs, self.heads, strict=True):
@@ -157,16 +147,13 @@ class FusedHeads(nn.Module):
         margin = torch.ones(())
         for feature, familiarity in zip(self.config.familiarity, self.familiarities, strict=True):
             margin = torch.minimum(margin, familiarity(features[feature.name]))
+        return scores, margin
 
-        if self.config.finds_events:
-            return scores, margin, self._threshold_logits(features)
+    def forward(self, *inputs: Tensor) -> tuple[Tensor, ...]:
+        """Map float32 features (D,) to the class probabilities (num_classes,) and a scalar ``Familiarity`` score."""
+        scores, margin = self._score(inputs)
         probabilities = scores[0].softmax(dim=1)
         return probabilities[:, 1] if self.config.multi_label else probabilities[0], margin
-
-    def _threshold_logits(self, features: Mapping[str, Tensor]) -> Tensor:
-        if CHANGED_PIXELS not in features:
-            return torch.zeros(PAIRS_PER_STEP, len(self.config.classes) - 1)
-        return features[CHANGED_PIXELS].view(PAIRS_PER_STEP, -1) @ self.threshold_weight + self.threshold_bias
 
     def classify(self, features: Mapping[str, np.ndarray]) -> dict[str, np.ndarray]:
         """Apply ``forward`` to stored features (D,) by name, and return an array for each name in ``outputs``."""
@@ -185,31 +172,30 @@ class FusedModel:
 
     Attributes:
         heads: The classifier and the out-of-distribution detectors.
-        hmm: The keyword arguments of ``hmm.decode``. Empty for a clip classifier.
-        threshold_weights: The weight of each class's changed-pixel threshold in ``hmm.refine``.
 
     Raises:
         UserError: If an encoder is not registered or has changed since the model was trained.
     """
+
+    heads_type: type[FusedHeads] = FusedHeads
 
     def __init__(
         self, config: FusedConfig, tensors: Mapping[str, Tensor], device: torch.device, backbone: str | None = None
     ) -> None:
         self.config = config
         self.device = device
-        self.heads = FusedHeads(config, tensors)
-        self.hmm = {name: values.numpy() for name, values in _with_prefix(tensors, "hmm.").items()}
-        self.threshold_weights = tensors.get("thresholds.blend_weights", torch.zeros(len(config.classes) - 1)).numpy()
-        self._states = _with_prefix(tensors, "encoders.")
+        self.heads = self.heads_type(config, tensors)
+        self._states = with_prefix(tensors, "encoders.")
         self._options = config.encoder_options.model_copy(update={"backbone": backbone})
 
         self._check_encoders()
-        if config.encoders.keys() - BUILTIN_ENCODERS.keys():
+        if config.encoders.keys() - self._options.builtin.keys():
             # Building a plug-in now keeps this model working after the plug-in has been edited.
             _ = self.encoders
 
         # This is only a warning, because many code changes do not affect the features of a given model.
-        changed = [name for name, record in config.encoders.items() if encoder_code(name, backbone) != record.code]
+        codes = {name: encoder_code(name, self._options) for name in config.encoders}
+        changed = [name for name, record in config.encoders.items() if codes[name] != record.code]
         if changed:
             logger.warning(
                 f"The code that computes the features ({', '.join(changed)}) has changed since this model was trained, "
@@ -218,7 +204,7 @@ class FusedModel:
 
     def _check_encoders(self) -> None:
         for name, record in self.config.encoders.items():
-            if encoder_class(name).is_saved_with_model:
+            if encoder_class(name, self._options).is_saved_with_model:
                 # The weights come from the model file, but the code of a plug-in still has to match.
                 is_changed = record.identity.get("source", []) != plugin_source(name)
             else:
@@ -236,10 +222,10 @@ class FusedModel:
         self._check_encoders()
         for name, module in encoders.modules.items():
             if module.is_saved_with_model:
-                module.load_state_dict(_with_prefix(self._states, f"{name}."))
+                module.load_state_dict(with_prefix(self._states, f"{name}."))
         return encoders
 
     @property
     def views(self) -> dict[str, View]:
-        """The model's inputs, for ``sample_views`` or ``sliding_views``."""
+        """The model's inputs, by name."""
         return {name: self.encoders.views[name] for name in self.config.views}

@@ -5,7 +5,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
 
-from flowdistill.runs.spec import BUILTIN_ENCODERS, EncoderOptions
+from flowdistill.runs.spec import EncoderOptions
 from pipeline_lib.artifacts.fingerprint import PLUGIN_PREFIX
 from pipeline_lib.artifacts.plugin_edits import RESTART, check_unedited
 from pipeline_lib.config.registry import PLUGINS, Plugin
@@ -41,7 +41,7 @@ def register_encoder(name: str) -> Callable[[Function], Function]:
     def register(encoder: Function) -> Function:
         if not name.isidentifier() or name in ("id", "reason"):
             raise UserError(f"encoder `{name}`: the name must be a Python identifier other than `id` and `reason`.")
-        add_plugin("encoder", name, BUILTIN_ENCODERS, Plugin(module, encoder))
+        add_plugin("encoder", name, EncoderOptions.builtin, Plugin(module, encoder))
         return encoder
 
     return register

@@ -1,6 +1,8 @@
 """Assemble the fitted heads and the encoders into the configuration and the tensors of one model."""
 
-from typing import NamedTuple
+from abc import ABC, abstractmethod
+from dataclasses import dataclass
+from pathlib import Path
 
 import numpy as np
 import pandas as pd
@@ -13,24 +15,28 @@ from flowdistill.fitting.classifiers.cross_validation import HeadKey, SplitModel
 from flowdistill.fitting.classifiers.familiarity import fit_detectors
 from flowdistill.fitting.classifiers.targets import evenly_spaced
 from flowdistill.fitting.evaluation import FitEvaluation
-from flowdistill.inference.timeline import Timeline
 from flowdistill.runs.spec import FeatureSpec, FitSpec, FusedConfig
 from pipeline_lib.loading.training_clips import source_rates, summarize_clips
 
 _MAX_TIMED_VIDEOS = 3000
 
 
-class Fitted(NamedTuple):
-    """The final model, and the results, held-out predictions and HTML report of its evaluation.
+@dataclass(frozen=True)
+class Fitted(ABC):
+    """The final model, and the results and the HTML report of its evaluation.
 
-    The predictions are a table with a row per clip, or a timeline per recording.
+    ``samples`` has a row for each row of stored features, with the ``id`` of its video and its ``label``.
     """
 
     config: FusedConfig
     tensors: dict[str, torch.Tensor]
     results: FitEvaluation
-    predictions: pd.DataFrame | list[Timeline]
     report: str
+    samples: pd.DataFrame
+
+    @abstractmethod
+    def write_held_out(self, path: Path, run: Path) -> None:
+        """Write the held-out predictions as CSV. The first column holds the videos, relative to the folder ``run``."""
 
 
 def assemble_model(
@@ -62,7 +68,7 @@ def assemble_model(
 
     names = sorted({feature.encoder for feature in (*features, *detectors)})
     options = spec.encoder_options
-    saved = [name for name in names if encoder_class(name).is_saved_with_model]
+    saved = [name for name in names if encoder_class(name, options).is_saved_with_model]
     for name, module in Encoders(saved, options, torch.device("cpu")).modules.items():
         tensors |= module.state_dict(prefix=f"encoders.{name}.")
 
@@ -80,12 +86,11 @@ def assemble_model(
         features=features,
         familiarity=tuple(detectors),
         backbone=spec.backbone if "appearance" in names else None,
-        int8=spec.int8,
-        window=spec.window or float(np.median(durations)),
+        int8=options.int8,
+        window=float(np.median(durations)),
         fps=float(np.median(rates)),
         aspect_ratios=tuple(sorted({round(ratio, 2) for ratio in aspect_ratios} - {0})),
-        training_clips={} if spec.window else training_clips,
-        finds_events=spec.window is not None,
+        training_clips=training_clips,
         thresholds=thresholds,
     )
     return config, tensors

@@ -2,6 +2,7 @@
 
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass, replace
+from pathlib import Path
 from typing import NamedTuple
 
 import numpy as np
@@ -23,14 +24,20 @@ from flowdistill.fitting.classifiers.cross_validation import (
 )
 from flowdistill.fitting.classifiers.targets import NO_FOLD, Split, Splits, Targets
 from flowdistill.fitting.evaluation import FitEvaluation
+from flowdistill.fitting.features.embed import Embedder
+from flowdistill.fitting.labels.reading import read_labels
 from flowdistill.fitting.report import clips_report
+from flowdistill.fitting.train import LabelKind
+from flowdistill.runs.held_out import write_predictions
 from flowdistill.runs.spec import FeatureSpec, FitSpec
 from pipeline_lib.artifacts.layout import MANIFEST
 from pipeline_lib.artifacts.tables import read_table
-from pipeline_lib.datasets.schema import ACCEPTED
+from pipeline_lib.datasets.schema import ACCEPTED, UNLABELED
 from pipeline_lib.metrics.classification import ClassificationResult, evaluate_predictions, per_class
 from pipeline_lib.metrics.intervals import paired_interval
 from pipeline_lib.utils.errors import TooFewLabels
+from pipeline_lib.utils.platforms import relative_path
+from pipeline_lib.utils.storage import is_remote
 
 NUM_INNER_FOLDS = 10
 
@@ -248,7 +255,7 @@ class ClipModels:
             TooFewLabels: If no model can be both trained and evaluated.
         """
         splits = split_videos(spec, videos)
-        return cls(videos, splits, cross_validate(videos.targets, splits.all, source), source.specs)
+        return cls(videos, splits, cross_validate(videos.targets, splits.all, source, SplitModel), source.specs)
 
     @property
     def final(self) -> SplitModel:
@@ -326,7 +333,19 @@ def predictions_table(fitted: ClipModels) -> pd.DataFrame:
     return table.sort_values("id", ignore_index=True)
 
 
-def fit_clips(spec: FitSpec) -> Fitted:
+@dataclass(frozen=True)
+class FittedClips(Fitted):
+    """A clip classifier. Its ``predictions`` are the result of ``predictions_table``."""
+
+    predictions: pd.DataFrame
+
+    def write_held_out(self, path: Path, run: Path) -> None:
+        """Write a row for each held-out clip."""
+        videos = [video if is_remote(video) else relative_path(video, run) for video in self.predictions["video"]]
+        write_predictions(path, self.predictions.assign(video=videos), self.results.classes)
+
+
+def fit_clips(spec: FitSpec) -> FittedClips:
     """Train and evaluate a clip classifier on the cached features.
 
     Args:
@@ -350,4 +369,10 @@ def fit_clips(spec: FitSpec) -> Fitted:
     results = replace(summarize(fitted), backbone=spec.backbone, rejected=store.rejected)
     predictions = predictions_table(fitted)
     report = clips_report(results, predictions, store, spec)
-    return Fitted(config, tensors, results, predictions, report)
+    is_unlabeled = manifest[f"subset_{spec.validation_split}"] == UNLABELED
+    samples = manifest[["id"]].assign(label=manifest["labels"].map("|".join).mask(is_unlabeled))
+    return FittedClips(config, tensors, results, report, samples, predictions)
+
+
+CLIPS = LabelKind(read_labels, Embedder, lambda spec, _: fit_clips(spec))
+"""The steps of a fit on clips, whose labels are all in the manifest."""

@@ -2,17 +2,18 @@
 
 import json
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, fields
 from pathlib import Path
-from typing import Any, Literal
+from typing import Any, ClassVar, Literal
 
 from flowdistill.runs.layout import FUSION_RESULTS
 from pipeline_lib.artifacts.provenance import check_companion
+from pipeline_lib.utils.errors import counted
 
 
 @dataclass(frozen=True, kw_only=True)
 class FitEvaluation:
-    """The metrics of a clip classifier or an event detector, and the evaluation protocol.
+    """The metrics of a clip classifier, and the evaluation protocol. A subclass can describe another kind of model.
 
     Attributes:
         metric: The main metric.
@@ -22,45 +23,44 @@ class FitEvaluation:
         num_train: The number of videos that the saved model was trained on.
         held_out: The data that the metrics were computed on.
         num_folds: The number of cross-validation folds.
-        is_split_by_time: Whether the folds are parts of the same recordings.
         classes: The class names.
         per_class: The metrics of each class. None for single-label clip classification.
-        thresholds: The event recall and the false alarm rate at several probability thresholds.
         gain: The improvement from adding motion to appearance, as a ``mean`` and a paired confidence ``interval``. None
             unless both encoders were evaluated.
         weights: The fusion weight of each view, which is 0 if it is not used.
         backbone: The name of the backbone.
-        learns_order: Whether the HMM's transition matrix models the order of the classes.
-        threshold_weights: How much each class relies on a threshold on changed pixels, from 0 to 1.
         rejected: The reason why a video could not be decoded, by its id.
-        missing: The start and end in seconds of each span without frames, by the recording's id.
-        unfamiliar: The same for the held-out spans that are unlike the training data.
     """
 
-    metric: Literal["top1", "map", "f1_50"]
+    noun: ClassVar[str] = "clip"
+    """What messages call one of the videos."""
+    titles: ClassVar[Mapping[str, str]] = {
+        "top1": "top-1",
+        "map": "mAP",
+        "interval": "95% CI",
+        "balanced_accuracy": "balanced",
+        "macro_f1": "macro-F1",
+        "micro_f1": "micro-F1",
+    }
+    """The columns of the table of results, by metric."""
+    minor_metrics: ClassVar[tuple[str, ...]] = ()
+    """The columns that are left out in a terminal."""
+    predict_arguments: ClassVar[str] = "new.mp4 -o predictions.csv"
+    """The typical arguments of ``flowdistill predict`` for such a model."""
+
+    metric: str
     models: dict[str, dict[str, Any]]
     final: str
     num_evaluated: int
     num_train: int = 0
     held_out: Literal["test", "validation", "folds"] = "folds"
     num_folds: int = 0
-    is_split_by_time: bool = False
     classes: Sequence[str] = ()
     per_class: Mapping[str, Mapping[str, float]] | None = None
-    thresholds: Mapping[str, Mapping[str, float]] = field(default_factory=dict)
     gain: Mapping[str, Any] | None = None
     weights: Mapping[str, float] = field(default_factory=dict)
     backbone: str | None = None
-    learns_order: bool = False
-    threshold_weights: Mapping[str, float] = field(default_factory=dict)
     rejected: Mapping[str, str] = field(default_factory=dict)
-    missing: Mapping[str, Sequence[tuple[float, float]]] = field(default_factory=dict)
-    unfamiliar: Mapping[str, Sequence[tuple[float, float]]] = field(default_factory=dict)
-
-    @property
-    def finds_events(self) -> bool:
-        """Whether the model detects events in recordings, as opposed to classifying clips."""
-        return self.metric == "f1_50"
 
     @property
     def metrics(self) -> dict[str, float]:
@@ -78,10 +78,52 @@ class FitEvaluation:
         low, high = self.models[self.final]["interval"]
         return low, high
 
+    @property
+    def num_classes(self) -> int:
+        """The number of classes that the user has labeled."""
+        return len(self.classes)
+
+    @property
+    def protocol(self) -> str:
+        """The name of the evaluation protocol."""
+        if self.held_out == "folds":
+            return f"{self.num_folds}-fold cross-validation by source"
+        return f"{self.held_out} set"
+
+    def describe_protocol(self) -> str:
+        """Say in a sentence what the model was evaluated on."""
+        evaluated = counted(self.num_evaluated, self.noun)
+        if self.held_out == "folds":
+            return f"Evaluated by {self.num_folds}-fold cross-validation on {evaluated}, split by source."
+        return f"Evaluated on the {self.held_out} set of {evaluated}."
+
+    def caveats(self) -> list[str]:
+        """Describe the data that the evaluation has left out or that is unreliable, in one sentence per cause."""
+        if not self.rejected:
+            return []
+        id, reason = next(iter(self.rejected.items()))
+        return [f"{counted(len(self.rejected), self.noun)} could not be decoded, such as {id} ({reason})."]
+
+    def used_inputs(self) -> list[str]:
+        """Name the inputs that have a nonzero weight in the model."""
+        return [f"the {view_title(view)}" for view, weight in sorted(self.weights.items()) if weight]
+
+    def describe_unused_inputs(self) -> str:
+        """Say in a sentence which inputs the model leaves out. The result is empty if it uses all of them."""
+        unused = [view_title(view) for view, weight in sorted(self.weights.items()) if not weight]
+        return f"Left out, because they did not help: {', '.join(unused)}." if unused else ""
+
+
+def view_title(view: str) -> str:
+    """Describe a view such as ``motion_zoom`` in words."""
+    encoder = view.removesuffix("_zoom")
+    return f"{encoder} of the {'whole frame' if view == encoder else 'moving region'}"
+
 
 def read_results(model: Path) -> FitEvaluation:
-    """Read the evaluation that is stored next to a model's weights, and check that it belongs to them."""
+    """Read the ``FitEvaluation`` fields that are stored next to a model's weights, and check that they belong to it."""
     path = model.with_name(FUSION_RESULTS)
     content = path.read_bytes()
     check_companion(model, path, content)
-    return FitEvaluation(**json.loads(content))
+    values = json.loads(content)
+    return FitEvaluation(**{field.name: values[field.name] for field in fields(FitEvaluation)})

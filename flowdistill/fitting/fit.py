@@ -18,14 +18,15 @@ import pandas as pd
 from flowdistill.fitting.arguments import merge_options
 from flowdistill.fitting.evaluation import FitEvaluation
 from flowdistill.fitting.features.extract import extract_features
-from flowdistill.fitting.labels.reading import Labels, read_labels
-from flowdistill.fitting.labels.summary import describe_labels, label_warnings
+from flowdistill.fitting.labels.reading import Labels, lists_events
+from flowdistill.fitting.labels.summary import describe_labels
 from flowdistill.fitting.report import next_commands, results_text
 from flowdistill.fitting.result import DataWarning, FitResult
 from flowdistill.fitting.run_folder import output_folder, save_inputs, save_model, stale_export_warning, updating
-from flowdistill.fitting.train import make_spec, train, with_encoders
+from flowdistill.fitting.train import LabelKind, make_spec, train, with_encoders
 from flowdistill.runs.held_out import HELD_OUT
 from flowdistill.runs.layout import FUSION, FUSION_REPORT
+from flowdistill.runs.options import FitOptions
 from flowdistill.runs.spec import FitSpec
 from pipeline_lib.artifacts.layout import MANIFEST
 from pipeline_lib.artifacts.tables import read_table
@@ -120,7 +121,8 @@ def fit(
 
     with updating(run):
         options = merge_options(run.resolve(), labels, given, _as_list(reset) or [], force)
-        labeled = read_labels(options)
+        kind_of_labels = _choose_kind(options)
+        labeled = kind_of_labels.read_labels(options)
         spec = make_spec(run, options, labeled, num_cores)
         messages.show_checks(labeled, spec)
 
@@ -131,13 +133,25 @@ def fit(
         if dry_run:
             return FitResult(spec.run, warnings=messages.problems, rejected=_rejected(spec))
 
-        spec = spec.model_copy(update={"rejected": extract_features(spec, num_cores)})
+        spec = spec.model_copy(update={"rejected": extract_features(spec, num_cores, kind_of_labels.embedder_type)})
         messages.warn(f"{id} was left out because it cannot be decoded ({why})." for id, why in spec.rejected.items())
 
-        fitted = train(spec)
+        fitted = train(spec, labeled, kind_of_labels)
         save_model(spec, options, fitted)
         messages.show_results(fitted.results, run)
         return replace(FitResult.load(spec.run), warnings=messages.problems, rejected=_rejected(spec))
+
+
+def _choose_kind(options: FitOptions) -> LabelKind:
+    """Decide whether the labels are clips or recordings with events. No later step asks again."""
+    if lists_events(options):
+        from flowdistill.events.train import RECORDINGS
+
+        return RECORDINGS
+
+    from flowdistill.fitting.clips import CLIPS
+
+    return CLIPS
 
 
 def _as_list(values: str | Path | Sequence[object] | None) -> list[str] | None:
@@ -180,7 +194,7 @@ class _Messages:
         self._show(f"{describe_labels(labels)}\n\n{findings_text(findings)}\n")
 
         problems = [finding.message for finding in findings if finding.level == "warning"]
-        self.warn([*label_warnings(labels), *problems], stacklevel=4)
+        self.warn([*labels.listing.notes.messages(), *problems], stacklevel=4)
 
     def show_results(self, results: FitEvaluation, run: Path) -> None:
         """Show the evaluation of the new model, and how to use it."""

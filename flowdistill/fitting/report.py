@@ -9,13 +9,12 @@ import numpy as np
 import pandas as pd
 from markupsafe import Markup
 
-from flowdistill.fitting.evaluation import FitEvaluation
-from flowdistill.inference.events import list_spans
+from flowdistill.fitting.evaluation import FitEvaluation, view_title
 from flowdistill.runs.spec import FitSpec
 from pipeline_lib.manifest.summarize import findings_html, read_findings
 from pipeline_lib.metrics.intervals import Interval
 from pipeline_lib.report.parts import SummaryTile, split_tile, verdict_tile
-from pipeline_lib.utils.errors import counted, first_few
+from pipeline_lib.utils.errors import counted
 from pipeline_lib.utils.platforms import shell_command
 from pipeline_lib.utils.text import data_url, load_template, text_table
 
@@ -24,22 +23,6 @@ if TYPE_CHECKING:
 
 DATA_FILES = ("report.html.j2", "../../pipeline_lib/report/base.html.j2", "../../pipeline_lib/report/page.css")
 
-METRICS = {
-    "top1": "top-1",
-    "map": "mAP",
-    "f1_50": "F1@0.5",
-    "interval": "95% CI",
-    "f1_25": "F1@0.25",
-    "f1_10": "F1@0.1",
-    "edit": "edit",
-    "accuracy": "frame acc.",
-    "recall": "found",
-    "false_alarms_per_hour": "false alarms/h",
-    "false_seconds_per_hour": "false s/h",
-    "balanced_accuracy": "balanced",
-    "macro_f1": "macro-F1",
-    "micro_f1": "micro-F1",
-}
 MAX_MATRIX_CLASSES = 30
 MAX_PREVIEWS = 300
 """The number of misclassified clips that get a preview image. Each preview adds about 30 kB to the report."""
@@ -56,14 +39,10 @@ class MistakePreview(NamedTuple):
     preview: str
 
 
-def _count(results: FitEvaluation, num_videos: int) -> str:
-    return counted(num_videos, "recording" if results.finds_events else "clip")
-
-
 def table(results: FitEvaluation, without: tuple[str, ...] = ()) -> tuple[list[str], list[list[str]]]:
     """Format the results as a header and one row per model, with the final model last. Fractions become percentages."""
     final = results.final
-    keys = [key for key in METRICS if key in results.models[final] and key not in without]
+    keys = [key for key in results.titles if key in results.models[final] and key not in without]
 
     rows = []
     for name in sorted(results.models, key=lambda name: name == final):
@@ -72,14 +51,14 @@ def table(results: FitEvaluation, without: tuple[str, ...] = ()) -> tuple[list[s
         for key in keys:
             if key not in metrics:
                 row.append("")
-            elif key in ("false_alarms_per_hour", "false_seconds_per_hour"):
+            elif key.endswith("_per_hour"):
                 row.append(f"{metrics[key]:.1f}")
             elif key == "interval":
                 row.append(Interval(0, *metrics[key]).format())
             else:
                 row.append(f"{100 * metrics[key]:.1f}")
         rows.append(row)
-    return ["model", *(METRICS[key] for key in keys)], rows
+    return ["model", *(results.titles[key] for key in keys)], rows
 
 
 def _motion_sentence(gain: Mapping[str, Any]) -> str:
@@ -91,29 +70,10 @@ def _motion_sentence(gain: Mapping[str, Any]) -> str:
     return f"Motion {verdict}: {difference} (95% CI {interval.format(signed=True)})."
 
 
-def _view_title(view: str) -> str:
-    encoder = view.removesuffix("_zoom")
-    return f"{encoder} of the {'whole frame' if view == encoder else 'moving region'}"
-
-
-def _used_views(results: FitEvaluation) -> str:
-    """Describe the inputs that have a nonzero weight in a model."""
-    inputs = [f"the {_view_title(view)}" for view, weight in sorted(results.weights.items()) if weight]
-    classes = [name for name, weight in results.threshold_weights.items() if weight]
-    if classes:
-        inputs.append(f"a threshold on changed pixels for {', '.join(classes)}")
-    return ", and ".join(filter(None, [", ".join(inputs[:-1]), *inputs[-1:]]))
-
-
 def _views_sentence(results: FitEvaluation) -> str:
-    sentence = f"It uses {_used_views(results)}."
-    unused = sorted(view for view, weight in results.weights.items() if not weight)
-    if results.finds_events and "appearance" in unused:
-        unused.remove("appearance")
-        sentence += " The backbone did not help and was left out. With `--backbone none`, new videos are added faster."
-    if unused:
-        sentence += f" Left out, because they did not help: {', '.join(map(_view_title, unused))}."
-    return sentence
+    inputs = results.used_inputs()
+    listed = ", and ".join(filter(None, [", ".join(inputs[:-1]), *inputs[-1:]]))
+    return f"It uses {listed}. {results.describe_unused_inputs()}".rstrip()
 
 
 def sentences(results: FitEvaluation) -> dict[str, str]:
@@ -123,39 +83,12 @@ def sentences(results: FitEvaluation) -> dict[str, str]:
         The text for each topic. ``evaluation`` describes the protocol, and ``final`` describes the saved model. The
         optional topics are ``motion`` (whether it helped) and ``warning``.
     """
-    evaluated = _count(results, results.num_evaluated)
-    trained = _count(results, results.num_train)
+    trained = counted(results.num_train, results.noun)
 
     text = {}
     if results.gain:
         text["motion"] = _motion_sentence(results.gain)
-
-    if results.is_split_by_time:
-        text["evaluation"] = (
-            f"Evaluated by {results.num_folds}-fold cross-validation within each recording, split by time with a "
-            "gap. This does not measure how well the model generalizes to a new subject, day or camera."
-        )
-    elif results.held_out == "folds":
-        folds = results.num_folds
-        text["evaluation"] = f"Evaluated by {folds}-fold cross-validation on {evaluated}, split by source."
-    else:
-        text["evaluation"] = f"Evaluated on the {results.held_out} set of {evaluated}."
-
-    if results.rejected:
-        id, reason = next(iter(results.rejected.items()))
-        videos = _count(results, len(results.rejected))
-        text["evaluation"] += f" {videos} could not be decoded, such as {id} ({reason})."
-    if results.missing:
-        id, ((start, end), *_) = next(iter(results.missing.items()))
-        example = f"{id} from {start:.1f} to {end:.1f} s"
-        recordings = counted(len(results.missing), "recording")
-        text["evaluation"] += f" Gaps without frames were excluded from {recordings}, such as {example}."
-    if results.unfamiliar:
-        places = [f"{id} ({list_spans(spans)})" for id, spans in results.unfamiliar.items()]
-        text["evaluation"] += (
-            f" The video is unlike the training data in {counted(len(places), 'recording')}: {first_few(places, 3)}. "
-            "Predictions are less reliable there."
-        )
+    text["evaluation"] = " ".join([results.describe_protocol(), *results.caveats()])
 
     if results.held_out == "test":
         training = f"It was trained on all labels outside the test set ({trained})."
@@ -171,34 +104,27 @@ def evaluations(results: FitEvaluation) -> dict[str, Any]:
     """Return the final model's metrics in the format that the weights file stores for the model card."""
     low, high = results.interval
     metrics = results.metrics | {f"{results.metric}_low": low, f"{results.metric}_high": high}
-    protocol = f"{results.held_out} set"
-    if results.held_out == "folds":
-        protocol = f"{results.num_folds}-fold cross-validation by {'time' if results.is_split_by_time else 'source'}"
-    return {protocol: {"num_videos": results.num_evaluated, "metrics": metrics}}
+    return {results.protocol: {"num_videos": results.num_evaluated, "metrics": metrics}}
 
 
 def results_text(results: FitEvaluation) -> str:
     """Format the results for a terminal."""
     width = min(shutil.get_terminal_size().columns, 120)
     paragraphs = [textwrap.fill(paragraph, width) for paragraph in sentences(results).values()]
-    return "\n".join([text_table(*table(results, without=("f1_25", "f1_10", "edit"))), *paragraphs])
+    return "\n".join([text_table(*table(results, without=results.minor_metrics)), *paragraphs])
 
 
 def next_commands(results: FitEvaluation, run: str) -> list[str]:
     """Return the commands that use the model in the folder ``run``."""
     run = shell_command([run])
-    if results.finds_events:
-        predict = f"flowdistill predict {run} long.mp4 --timeline -o predicted.csv -o timeline.html"
-    else:
-        predict = f"flowdistill predict {run} new.mp4 -o predictions.csv"
-    return [predict, f"flowdistill export {run}"]
+    return [f"flowdistill predict {run} {results.predict_arguments}", f"flowdistill export {run}"]
 
 
 def page_context(results: FitEvaluation, spec: FitSpec) -> dict[str, Any]:
-    """Build the template context common to the clip and recording reports."""
+    """Build the template context for the opening and the data checks of a report."""
     findings = read_findings(spec.manifest)
     text = sentences(results)
-    score = f"{100 * results.score:.1f}% {METRICS[results.metric]}"
+    score = f"{100 * results.score:.1f}% {results.titles[results.metric]}"
     tiles = [SummaryTile("How good is my model?", score, f"95% CI {Interval(0, *results.interval).format()}")]
     if results.gain:
         low, high = results.gain["interval"]
@@ -206,12 +132,10 @@ def page_context(results: FitEvaluation, spec: FitSpec) -> dict[str, Any]:
     tiles.append(split_tile(findings))
 
     header, rows = table(results)
-    # The first class of an event detector is the background, which users do not think of as a class.
-    num_classes = len(results.classes[1:] if results.finds_events else results.classes)
-    classes = "1 class" if num_classes == 1 else f"{num_classes} classes"
+    classes = "1 class" if results.num_classes == 1 else f"{results.num_classes} classes"
     return {
         "results": results,
-        "title": f"Your model: {classes}, {_count(results, results.num_train)}",
+        "title": f"Your model: {classes}, {counted(results.num_train, results.noun)}",
         "tiles": tiles,
         "commands": next_commands(results, spec.name),
         "header": header,
@@ -257,7 +181,7 @@ def clips_report(results: FitEvaluation, predictions: pd.DataFrame, store: "Feat
     examples = list(ids.iloc[np.unique(np.linspace(0, len(ids) - 1, NUM_EXAMPLES).astype(int))])
     thumbnails = {}
     for feature in {feature.view: feature for feature in store.specs.values()}.values():
-        thumbnails[_view_title(feature.view)] = [data_url(store.thumbnail(id, feature)) for id in examples]
+        thumbnails[view_title(feature.view)] = [data_url(store.thumbnail(id, feature)) for id in examples]
 
     return load_template(__package__, DATA_FILES).render(
         **page_context(results, spec),

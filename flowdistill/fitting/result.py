@@ -64,7 +64,7 @@ class FitResult:
         # These columns are read as strings, because a class or a group may have a name such as 01 or NA.
         names = dict.fromkeys(("label", "prediction", "group"), str)
         predictions = pd.read_csv(run / HELD_OUT, converters=names)
-        column = "path" if results.finds_events else "video"
+        column = predictions.columns[0]
         predictions[column] = predictions[column].map(run_path_resolver(run))
         return cls(run, weights, results.metrics, results.interval, predictions, _digest=file_digest(weights))
 

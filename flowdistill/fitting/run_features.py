@@ -6,15 +6,11 @@ import numpy as np
 import pandas as pd
 
 from flowdistill.encoders.store import FeatureStore
-from flowdistill.fitting.labels.manifest import listed_recordings
-from flowdistill.fitting.labels.recording import Recording, active, known
 from flowdistill.fitting.run_folder import open_run
-from flowdistill.frames.reader import missing_fraction
-from flowdistill.frames.views import STEPS_PER_WINDOW, step_times
+from flowdistill.runs.layout import SAMPLES
 from pipeline_lib.artifacts.layout import MANIFEST
 from pipeline_lib.artifacts.tables import read_table
-from pipeline_lib.datasets.reserved_labels import BACKGROUND
-from pipeline_lib.datasets.schema import TEST, UNLABELED
+from pipeline_lib.datasets.schema import TEST
 from pipeline_lib.utils.errors import UserError, nearest
 
 
@@ -32,7 +28,7 @@ class RunFeatures:
             example with ``GroupKFold``.
 
     Raises:
-        UserError: If the folder is not a run, or its features are not complete.
+        UserError: If the folder is not a run, or its fit has not finished.
 
     Examples:
         ```python
@@ -45,6 +41,8 @@ class RunFeatures:
         spec = open_run(run)
         self._store = FeatureStore(spec)
         self.names = list(self._store.specs)
+        if not (spec.manifest / SAMPLES).is_file():
+            raise UserError(f"The fit in {run} has not finished. Run `flowdistill fit` on it, which resumes.")
 
         manifest = read_table(spec.manifest / MANIFEST).to_pandas()
         videos = manifest.set_index("id").loc[self._store.ids].reset_index()
@@ -52,29 +50,7 @@ class RunFeatures:
         groups = videos["group"].where(videos["group"] != "", videos["id"])
         paths = [spec.footage[id].file for id in self._store.ids]
         samples = videos[["id"]].assign(video=paths, group=groups, is_test=subsets == TEST)
-
-        if spec.window is None:
-            self.samples: pd.DataFrame = samples.assign(label=videos["labels"].map("|".join).mask(subsets == UNLABELED))
-        else:
-            recordings = listed_recordings(spec.manifest)
-            windows = [self._windows(id, recordings[id], spec.window) for id in self._store.ids]
-            self.samples = samples.merge(pd.concat(windows), on="id")
-
-    def _windows(self, id: str, recording: Recording, window: float) -> pd.DataFrame:
-        """List the windows of a recording with the classes at their centers."""
-        timing = self._store.timing(id)
-        step = window / STEPS_PER_WINDOW
-        times = timing.start + step_times(self._store.num_rows(id), window)
-        classes = sorted({BACKGROUND, *recording.unscored, *(event.label for event in recording.events)})
-
-        # A point event gets the nearest window.
-        events = []
-        for event in recording.events:
-            margin = step / 2 if event.start == event.end else 0
-            events.append(event._replace(start=event.start - margin, end=event.end + margin))
-        labels = pd.Series(["|".join(np.compress(row, classes)) for row in active(events, classes, times)])
-        is_known = known(recording, classes, times).all(axis=1) & (missing_fraction(timing.missing, times, step) < 0.5)
-        return pd.DataFrame({"id": id, "second": times, "label": labels.where(is_known)})
+        self.samples: pd.DataFrame = samples.merge(pd.read_parquet(spec.manifest / SAMPLES), on="id")
 
     def __getitem__(self, name: str) -> np.ndarray:
         """Read the feature ``name`` as a float32 array of shape (len(samples), D)."""

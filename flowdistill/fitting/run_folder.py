@@ -7,22 +7,22 @@ import os
 import shutil
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
-from dataclasses import asdict, replace
+from dataclasses import asdict
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 import pandas as pd
 from pydantic import ValidationError
 
-from flowdistill.runs.held_out import HELD_OUT, write_predictions
+from flowdistill.runs.held_out import HELD_OUT
 from flowdistill.runs.layout import (
     DATAFRAME_PREFIX,
     FUSION,
     FUSION_REPORT,
     FUSION_RESULTS,
     HEADER,
+    SAMPLES,
     RunLayout,
-    refuse_review_folder,
 )
 from flowdistill.runs.options import FitOptions, read_options, run_path_resolver, write_options
 from flowdistill.runs.spec import FeatureRequest, FitSpec, run_layout
@@ -34,7 +34,6 @@ from pipeline_lib.artifacts.provenance import distribution_versions, make_record
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.paths import stored_path
 from pipeline_lib.utils.platforms import check_not_in_use, check_path_length, relative_path, shell_command
-from pipeline_lib.utils.storage import is_remote
 
 if TYPE_CHECKING:
     from flowdistill.fitting.assemble import Fitted
@@ -60,7 +59,6 @@ def output_folder(labels: str | Path | pd.DataFrame, output: str | Path | None) 
         check_not_in_use(run / HELD_OUT)
         return run
 
-    refuse_review_folder(run)
     check_links(run)
     if run.is_file() or RunLayout(run).config().exists():
         raise UserError(
@@ -122,25 +120,6 @@ def save_inputs(spec: FitSpec, options: FitOptions) -> None:
     write_bytes(spec.layout.spec(), spec.model_dump_json().encode())
 
 
-def _write_held_out(path: Path, fitted: "Fitted", run: Path) -> None:
-    """Write the held-out predictions as CSV, with paths that are relative to the run."""
-
-    def relative(video: str, start: Path) -> str:
-        return video if is_remote(video) else relative_path(video, start)
-
-    if isinstance(fitted.predictions, pd.DataFrame):
-        videos = [relative(video, run) for video in fitted.predictions["video"]]
-        write_predictions(path, fitted.predictions.assign(video=videos), fitted.results.classes)
-        return
-
-    from flowdistill.inference.timeline_files import write_events
-
-    # `write_events` keeps absolute paths, and expects the others to start at the working directory.
-    timelines = [replace(timeline, video=relative(timeline.video, Path.cwd())) for timeline in fitted.predictions]
-    with path.open("w", encoding="utf-8", newline="") as file:
-        write_events(file, timelines, run)
-
-
 def _write_weights(path: Path, fitted: "Fitted", spec: FitSpec, results_digest: str) -> None:
     """Write a model. Its metadata lists the footage that it was given, and the digest of the results next to it."""
     # These modules import torch, which the other commands that open a run do not need.
@@ -149,9 +128,9 @@ def _write_weights(path: Path, fitted: "Fitted", spec: FitSpec, results_digest: 
 
     footage_keys = [footage.key for id, footage in spec.footage.items() if id not in spec.rejected]
     inputs = {name: record.key for name, record in spec.encoders.items()} | {"footage": digest(footage_keys)}
-    parameters = {"folds": spec.num_folds, "window": spec.window, "class_weights": spec.class_weights}
+    parameters = {"folds": spec.num_folds, "window": spec.encoder_options.window, "class_weights": spec.class_weights}
     versions = distribution_versions(["lightgbm", "numpy", "scipy"])
-    provenance = make_record(STAGE, ["flowdistill.fitting.train"], parameters, inputs, versions)
+    provenance = make_record(STAGE, [type(fitted).__module__], parameters, inputs, versions)
     provenance |= {"files": {FUSION_RESULTS: results_digest}}
 
     metadata = {"config": fitted.config.model_dump(mode="json"), "evaluations": evaluations(fitted.results)}
@@ -163,6 +142,8 @@ def save_model(spec: FitSpec, options: FitOptions, fitted: "Fitted") -> None:
 
     No file gets its final name until all are written, so an error such as a full disk leaves the previous ones intact.
     """
+    write_bytes(spec.manifest / SAMPLES, fitted.samples.to_parquet(index=False))
+
     # The files are renamed in reverse order: first the table, which a spreadsheet may keep open, and last the weights.
     with (
         atomic_path(spec.run / FUSION) as weights,
@@ -170,7 +151,7 @@ def save_model(spec: FitSpec, options: FitOptions, fitted: "Fitted") -> None:
         atomic_path(spec.run / FUSION_REPORT) as report,
         atomic_path(spec.run / HELD_OUT) as held_out,
     ):
-        _write_held_out(held_out, fitted, spec.run)
+        fitted.write_held_out(held_out, spec.run)
         report.write_bytes(fitted.report.encode("utf-8", "backslashreplace"))
         write_json(results, asdict(fitted.results))
         _write_weights(weights, fitted, spec, file_digest(results))

@@ -2,25 +2,40 @@
 
 import logging
 import secrets
+from collections.abc import Callable
 from pathlib import Path
+from typing import Any, NamedTuple
 
 from flowdistill.encoders.backbones import backbone_plugins, fetch_backbone, is_experiment, pin_backbone
 from flowdistill.encoders.base import encoder_record, limited_threads
-from flowdistill.encoders.store import clip_footage, recording_footage
 from flowdistill.fitting.assemble import Fitted
-from flowdistill.fitting.labels.manifest import build_manifest, listed_recordings
+from flowdistill.fitting.features.embed import Embedder
+from flowdistill.fitting.labels.manifest import build_manifest
 from flowdistill.fitting.labels.reading import DATASET_NAME, Labels
 from flowdistill.inference.encoder_plugins import load_encoder_plugins
 from flowdistill.runs.layout import RunLayout
 from flowdistill.runs.options import FitOptions
-from flowdistill.runs.spec import BACKBONE_ALIASES, FitSpec, encoder_names
+from flowdistill.runs.spec import BACKBONE_ALIASES, FitSpec
 from pipeline_lib.config.data import FrameFormat
 from pipeline_lib.config.registry import PLUGINS
 from pipeline_lib.utils.errors import UserError, nearest
 from pipeline_lib.utils.gpu import usable_gpus
-from pipeline_lib.video.content import read_shard_list
 
 logger = logging.getLogger(__name__)
+
+
+class LabelKind(NamedTuple):
+    """The steps of a fit that depend on the kind of its labels.
+
+    Attributes:
+        read_labels: Reads the labels that the options name.
+        embedder_type: The class that computes the features of their videos.
+        fit_model: Trains and evaluates a model, given the spec and the result of ``read_labels``.
+    """
+
+    read_labels: Callable[[FitOptions], Labels]
+    embedder_type: type[Embedder]
+    fit_model: Callable[[FitSpec, Any], Fitted]
 
 
 def make_spec(run: Path, options: FitOptions, labels: Labels, num_cores: int) -> FitSpec:
@@ -39,17 +54,16 @@ def make_spec(run: Path, options: FitOptions, labels: Labels, num_cores: int) ->
         raise UserError("config.yaml: dataset.probe cannot be `none`, since videos are identified by their content.")
 
     layout = RunLayout(run.resolve())
-    # At 270 pixels, the tightest zoom still matches the resolution of the motion encoder. Backbones need more.
-    short_side = options.short_side or (270 if labels.recordings else 360)
+    short_side = options.short_side or labels.short_side
     spec = FitSpec(
         run=layout.run,
         name=str(run),
         dataset=labels.dataset,
         # If there is a held-out set, the folds are not reported, so two of them are enough.
         num_folds=options.folds or (2 if labels.has_held_out_set else 3),
-        window=labels.window,
         manifest=layout.manifests() / secrets.token_hex(4),
         frame_format=FrameFormat(short_side=short_side, fps=30, jpeg_quality=100),
+        encoder_options=labels.encoder_options,
         class_weights=options.class_weights,
     )
     try:
@@ -58,12 +72,7 @@ def make_spec(run: Path, options: FitOptions, labels: Labels, num_cores: int) ->
         error.args = (str(error).replace(f"datasets.{DATASET_NAME}.", "dataset."),)
         raise
 
-    if labels.recordings:
-        recordings = listed_recordings(spec.manifest)
-        footage = {id: recording_footage(one.file, seconds=one.duration) for id, one in recordings.items()}
-    else:
-        footage = {entry["id"]: clip_footage(entry) for entry in read_shard_list(spec.video_list)}
-    return spec.model_copy(update={"footage": footage})
+    return spec.model_copy(update={"footage": labels.footage(spec)})
 
 
 def _plugin_encoders(options: FitOptions) -> list[str]:
@@ -90,7 +99,7 @@ def with_encoders(spec: FitSpec, options: FitOptions, download: bool = True) -> 
     if not download:
         return spec
 
-    name = options.backbone or ("none" if spec.window else "xclip")
+    name = options.backbone or spec.backbone or "none"
     backbone = BACKBONE_ALIASES.get(name, name)
     int8 = True
     if backbone:
@@ -104,27 +113,21 @@ def with_encoders(spec: FitSpec, options: FitOptions, download: bool = True) -> 
         if options.int8:
             raise UserError("An experiment cannot run in int8 as a backbone. Remove `int8` from the run's config.yaml.")
         int8 = False
-    spec = spec.model_copy(update={"backbone": backbone, "int8": int8})
+    settings = spec.encoder_options.model_copy(update={"backbone": backbone, "int8": int8})
 
     records = {}
-    for name in encoder_names(plugin_encoders, backbone, spec.window):
-        records[name] = encoder_record(name, spec.encoder_options, spec.frame_format, spec.dataset.on_decode_error)
-    return spec.model_copy(update={"encoders": records})
+    for name in settings.encoder_names(plugin_encoders):
+        records[name] = encoder_record(name, settings, spec.frame_format, spec.dataset.on_decode_error)
+    return spec.model_copy(update={"encoders": records, "encoder_options": settings})
 
 
-def train(spec: FitSpec) -> Fitted:
+def train(spec: FitSpec, labels: Labels, kind: LabelKind) -> Fitted:
     """Fit and evaluate a model. The features of all videos in ``spec`` must be in the store.
 
     Raises:
         TooFewLabels: If no model can be both trained and evaluated.
     """
-    # Only clips need scikit-learn, which takes over a second to import.
-    if spec.window:
-        from flowdistill.fitting.recordings.timelines import fit_timelines as fit_model
-    else:
-        from flowdistill.fitting.clips import fit_clips as fit_model
-
     logger.info("Training and cross-validating the model")
     # The number of threads affects rounding, and the model should not depend on --cores.
     with limited_threads(1):
-        return fit_model(spec)
+        return kind.fit_model(spec, labels)

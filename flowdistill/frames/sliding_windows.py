@@ -1,8 +1,8 @@
-"""Read a recording of any length frame by frame or window by window, on the clock of a video player."""
+"""Read a recording of any length frame by frame, on the clock of a video player."""
 
 import itertools
 import logging
-from collections.abc import Generator, Iterator, Mapping, Sequence
+from collections.abc import Generator, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager
 from dataclasses import replace
@@ -15,11 +15,8 @@ from av.container import InputContainer
 
 from flowdistill.frames.in_memory import local_video, probe_video
 from flowdistill.frames.reader import Reader, packet_timing, to_rgb
-from flowdistill.frames.repeats import fill_repeats
-from flowdistill.frames.views import PAIR_SECONDS, STEPS_PER_WINDOW, View, sampling_fps, sliding_views
-from pipeline_lib.artifacts.progress import Progress
 from pipeline_lib.config.data import FrameFormat
-from pipeline_lib.utils.errors import UserError, first_few
+from pipeline_lib.utils.errors import UserError
 from pipeline_lib.video.decode import DecodingOptions, decode_video
 from pipeline_lib.video.probe import READING_OPTIONS, is_transient
 from pipeline_lib.video.scan import StreamScan
@@ -165,50 +162,3 @@ def _prefetch(items: Iterator[T]) -> Generator[T, None, None]:
         while batch := pending.result():
             pending = pool.submit(list, itertools.islice(items, _PREFETCH_BATCH_SIZE))
             yield from batch
-
-
-def _warn_of_slow_spans(video: VideoReader, spans: Sequence[tuple[float, float]]) -> None:
-    listed = [f"{video.start + start:.0f} to {video.start + end:.0f} s" for start, end in spans if end - start >= 1]
-    if listed:
-        logger.warning(
-            f"{video.path}: the camera delivered fewer images per second than the model needs "
-            f"({first_few(listed, 3, ', ')}). The frames in between were interpolated, so fast movements may be missed."
-        )
-
-
-def read_windows(
-    video: VideoReader,
-    frame_format: FrameFormat,
-    window: float,
-    views: Mapping[str, View],
-    first: int = 0,
-    model_fps: float | None = None,
-) -> Iterator[dict[str, np.ndarray]]:
-    """Yield the ``sliding_views`` of a recording, and report the progress.
-
-    Args:
-        video: The recording.
-        frame_format: What it is decoded to.
-        window: Seconds per window.
-        views: The views to compute, by name.
-        first: The index of the first window to yield.
-        model_fps: When predicting, the frame rate of the training videos.
-
-    Raises:
-        UserError: If the recording has no window.
-    """
-    if video.fps < 0.5 / PAIR_SECONDS:
-        logger.warning(f"{video.path} has only {video.fps:.3g} fps, so its motion features are unreliable.")
-    fps = sampling_fps(video.fps, model_fps)
-    slow_spans: list[tuple[float, float]] = []
-    frames = fill_repeats(video.frames(fps, frame_format), fps, slow_spans)
-    windows = sliding_views(frames, fps, window, views)
-
-    total = max(1, round(video.duration * STEPS_PER_WINDOW / window))
-    with Progress(video.path.name, total, "windows", min(first, total)) as progress:
-        for arrays in itertools.islice(windows, first, None):
-            yield arrays
-            progress.advance(min(1, total - progress.count))
-        if not progress.count:
-            raise UserError(f"{video.path} has too few frames to show any motion.")
-    _warn_of_slow_spans(video, slow_spans)

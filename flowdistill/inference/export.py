@@ -24,11 +24,12 @@ from typing import Any, NamedTuple
 import numpy as np
 import torch
 import torch.nn.functional as F
+from jinja2 import Template
 from torch import Tensor, nn
 
-from flowdistill.frames import reader, repeats, views
-from flowdistill.inference import averaging, hmm, limits, prediction, requirements
-from flowdistill.inference.adapters import Adapter, ClipAdapter, EventAdapter, ViewAdapter
+from flowdistill.frames import views
+from flowdistill.inference import averaging, limits, prediction, requirements
+from flowdistill.inference.adapters import Adapter, ClipAdapter, ViewAdapter
 from flowdistill.inference.native import LIBRARIES, NativeExport, export_native, run_script
 from flowdistill.runs.layout import ENSEMBLE_FILE
 from pipeline_lib.artifacts.atomic import publish, unshare, write_bytes
@@ -69,13 +70,12 @@ INT8_TOLERANCE = 0.1
 """The tolerance for int8 models, in which a tiny difference can move an activation to the next quantization level."""
 
 _AXES = {0: "batch", 2: "frames", 3: "height", 4: "width"}
-_SHARED_MODULES = (corruption, frame_filters, requirements, scan, timing, views)
-_EVENT_MODULES = (hmm, reader, repeats, *_SHARED_MODULES)
-_ONNX_FILES = ("model.onnx", *(Path(str(module.__file__)).name for module in _EVENT_MODULES))
-_FILES = ("README.md", "model.safetensors", "model.pt2", *_ONNX_FILES, *(f"{name}_model" for name in LIBRARIES))
+SHARED_MODULES = (corruption, frame_filters, requirements, scan, timing, views)
+"""The modules that the preprocessing of every export includes."""
+_FILES = ("README.md", "model.safetensors", "model.pt2", "model.onnx", *(f"{name}_model" for name in LIBRARIES))
 # Users may have added files with these names to an export, so they belong to it only if its model card names them.
 _NAMED_FILES = ("predict.py", "preprocessing", MEMBERS_FOLDER, ENSEMBLE_FILE)
-_SCRIPT_MODULES = (averaging, errors, in_memory, jpeg, limits, prediction, sampling, single_pass, *_SHARED_MODULES)
+_SCRIPT_MODULES = (averaging, errors, in_memory, jpeg, limits, prediction, sampling, single_pass, *SHARED_MODULES)
 _FOOTER = b"\n<!-- Written by `flowdistill export`. Remove this line to keep it from replacing the file. -->\n"
 
 
@@ -176,6 +176,7 @@ def export_model(
     folder: Path,
     onnx: bool,
     pytorch: bool | None,
+    write_model: Callable[[LoadedWeights, Path, bool, bool], None],
 ) -> list[str]:
     """Write a model and its model card into a folder, and return the names of the files and subfolders written.
 
@@ -186,6 +187,7 @@ def export_model(
         onnx: Whether to write ``model.onnx`` and the preprocessing code.
         pytorch: Whether to write ``model.pt2`` and the native format. If None, they are written for every model that
             does not come from ``fit``.
+        write_model: Writes a single model, given its weights, an empty folder, ``onnx`` and ``pytorch``.
 
     Raises:
         UserError: If unrelated files would be replaced, or if a format does not reproduce the model's outputs.
@@ -203,7 +205,7 @@ def export_model(
     with tempfile.TemporaryDirectory(prefix=".export-", dir=folder) as temporary:
         staging = Path(temporary)
         if ensemble is None:
-            _write_files(adapter, weights, staging, onnx, pytorch)
+            write_model(weights, staging, onnx, pytorch)
         else:
             _write_ensemble(members, ensemble, staging, onnx, pytorch)
         names = _replace_export(staging, folder)
@@ -232,26 +234,27 @@ def _check_replaceable(folder: Path, names: Iterable[str]) -> None:
         raise UserError(f"Exporting to {folder} would overwrite {', '.join(unrelated)}. Choose a different folder.")
 
 
-def _copy_source(source: Path, destination: Path, modules: Iterable[ModuleType], package: str) -> None:
-    """Copy a Python file, and redirect its imports of ``modules`` to their copies, whose prefix is ``package``."""
+def _copy_source(source: Path, destination: Path, modules: Iterable[ModuleType]) -> None:
+    """Copy a Python file, and redirect its imports of ``modules`` to their copies in ``preprocessing``."""
     code = source.read_text("utf-8")
     for module in modules:
         name = module.__name__.rpartition(".")[2]
-        code = code.replace(f"from {module.__name__} import", f"from {package}{name} import")
+        code = code.replace(f"from {module.__name__} import", f"from preprocessing.{name} import")
     write_bytes(destination, code.encode())
 
 
-def _copy_modules(modules: Sequence[ModuleType], folder: Path, package: str = "") -> None:
+def write_preprocessing(folder: Path, modules: Sequence[ModuleType]) -> None:
+    """Copy modules into the package ``preprocessing`` of an export."""
     for module in modules:
         source = Path(str(module.__file__))
-        _copy_source(source, folder / source.name, modules, package)
+        _copy_source(source, folder / "preprocessing" / source.name, modules)
+    write_bytes(folder / "preprocessing" / "__init__.py", b"")
 
 
 def _write_script(folder: Path) -> None:
     """Write ``predict.py``, which prepares videos with copies of the modules that the evaluation runs."""
-    _copy_source(Path(__file__).with_name("standalone.py"), folder / "predict.py", _SCRIPT_MODULES, "preprocessing.")
-    _copy_modules(_SCRIPT_MODULES, folder / "preprocessing", "preprocessing.")
-    write_bytes(folder / "preprocessing" / "__init__.py", b"")
+    _copy_source(Path(__file__).with_name("standalone.py"), folder / "predict.py", _SCRIPT_MODULES)
+    write_preprocessing(folder, _SCRIPT_MODULES)
 
 
 def _supports_script(adapter: ClipAdapter, static_axes: Mapping[str, str]) -> bool:
@@ -268,7 +271,8 @@ def _supports_script(adapter: ClipAdapter, static_axes: Mapping[str, str]) -> bo
     return False
 
 
-def _write_card(folder: Path, template: str, adapters: Sequence[Adapter], **context: Any) -> None:
+def write_card(folder: Path, template: Template, adapters: Sequence[Adapter], **context: Any) -> None:
+    """Write the model card of a model, or of the members of an ensemble."""
     if context["onnx"]:
         import onnxruntime
 
@@ -277,7 +281,7 @@ def _write_card(folder: Path, template: str, adapters: Sequence[Adapter], **cont
     context["adapters"] = adapters
     context["training_clips"] = adapters[0].training_clips
     context["limits"] = limits.Limits.strictest(adapter.limits for adapter in adapters)
-    text = load_template(__package__, [template, *DATA_FILES]).render(context)
+    text = template.render(context)
     write_bytes(folder / "README.md", text.encode() + _FOOTER)
 
 
@@ -289,17 +293,18 @@ def _write_ensemble(
     for number, (adapter, weights) in enumerate(members):
         subfolder = folder / MEMBERS_FOLDER / str(number)
         subfolder.mkdir(parents=True)
-        has_script &= _write_files(adapter, weights, subfolder, onnx, pytorch, is_member=True)
+        has_script &= write_files(adapter, weights, subfolder, onnx, pytorch, is_member=True)
     if has_script:
         _write_script(folder)
 
     write_bytes(folder / ENSEMBLE_FILE, ensemble.model_dump_json(indent=2).encode())
     adapters = [adapter for adapter, _ in members]
     context = {"config": adapters[0].config, "evaluations": ensemble.evaluations}
-    _write_card(folder, "ensemble_card.md.j2", adapters, **context, ensemble=ensemble, onnx=onnx, has_script=has_script)
+    template = load_template(__package__, ["ensemble_card.md.j2", *DATA_FILES])
+    write_card(folder, template, adapters, **context, ensemble=ensemble, onnx=onnx, has_script=has_script)
 
 
-def _write_files(
+def write_files(
     adapter: Adapter, weights: LoadedWeights, folder: Path, onnx: bool, pytorch: bool, is_member: bool = False
 ) -> bool:
     """Write the export of a single model into an empty folder, and return whether ``predict.py`` can run it."""
@@ -314,17 +319,14 @@ def _write_files(
         if pytorch:
             context["native"] = _export_pytorch(adapter, folder)
     elif onnx and isinstance(adapter, ViewAdapter):
-        context |= _export_fused_model(adapter, folder / "model.onnx")
-        if isinstance(adapter, EventAdapter):
-            _copy_modules(_EVENT_MODULES, folder)
-        else:
-            supports_script = True
+        context |= export_fused_model(adapter, folder / "model.onnx")
+        supports_script = True
 
     has_script = supports_script and not is_member
     if has_script:
         _write_script(folder)
     context |= {"adapter": adapter, "config": adapter.config, "is_fit": is_fit, "has_script": has_script}
-    _write_card(folder, "model_card.md.j2", [adapter], **context, onnx=onnx, pytorch=pytorch)
+    write_card(folder, load_template(__package__, DATA_FILES), [adapter], **context, onnx=onnx, pytorch=pytorch)
     write_bytes(folder / "model.safetensors", weights.content)
     return supports_script
 
@@ -491,13 +493,14 @@ def _save_verified(
     write_bytes(path, content)
 
 
-def _export_fused_model(adapter: ViewAdapter, path: Path) -> dict[str, Any]:
+def export_fused_model(adapter: ViewAdapter, path: Path) -> dict[str, Any]:
     """Export a model from ``fit`` to ONNX, and return the ``views`` and ``shapes`` of its inputs for the model card."""
     from flowdistill.inference.fused_onnx import build_graph, make_example
 
     cache = adapter.layout.traced_encoders() if adapter.layout and can_be_written(adapter.layout.root) else None
     example = make_example(adapter, cache)
-    expected = adapter.model.heads.classify(example.features)["scores"]
+    heads = adapter.model.heads
+    expected = heads.classify(example.features)[heads.outputs[0]]
 
     tolerance = INT8_TOLERANCE if adapter.config.int8 and adapter.config.backbone else 10 * TOLERANCE
     with _exporting():

@@ -8,11 +8,11 @@ import json
 import logging
 import math
 import shutil
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import closing
 from functools import partial
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 
 import numpy as np
 import simplejpeg
@@ -22,13 +22,13 @@ from torch import Tensor
 from flowdistill.encoders.rows import RowWriter, StoredRows
 from flowdistill.frames.in_memory import encode_frames, stored_fps
 from flowdistill.frames.sliding_windows import VideoReader
-from flowdistill.frames.views import STEPS_PER_WINDOW, View, sample_views, slide
-from flowdistill.inference.adapters import Adapter, ClipAdapter, EventAdapter
+from flowdistill.frames.views import View, sample_views, slide
+from flowdistill.inference.adapters import Adapter, ClipAdapter, ViewAdapter, WindowedModel, window_track
 from flowdistill.inference.predictor import Predictor
 from pipeline_lib.artifacts.atomic import atomic_path, write_json
 from pipeline_lib.artifacts.checksums import digest
 from pipeline_lib.artifacts.locks import artifact_lock
-from pipeline_lib.artifacts.progress import Progress, hidden_progress
+from pipeline_lib.artifacts.progress import Progress
 from pipeline_lib.config.data import FrameFormat
 from pipeline_lib.config.registry import streams
 from pipeline_lib.loading.eval_clips import PIXELS_PER_PASS, ProtocolClips
@@ -49,24 +49,6 @@ _MAX_BLOCK_FRAMES = 1800
 
 _CLIPS_PER_PASS = 8
 _DEFAULT_WINDOW = 1.0
-
-
-class WindowedModel(NamedTuple):
-    """A model that is applied to the sliding windows of a recording.
-
-    Attributes:
-        span: Seconds per window.
-        frame_format: The format of the frames that the model takes.
-        embed: A function that takes frames in this format and the start time of each window, and yields the float32
-            features (D,) of each window. Start times are in seconds relative to the given frames, and may be negative.
-        reads_file: Whether ``embed`` decodes the recording itself. If so, start times are relative to the first frame
-            of the recording.
-    """
-
-    span: float
-    frame_format: FrameFormat
-    embed: Callable[[JpegVideo, np.ndarray], Iterator[np.ndarray]]
-    reads_file: bool = False
 
 
 def _shared_format(tracks: Sequence[WindowedModel]) -> FrameFormat:
@@ -191,41 +173,6 @@ def _clip_track(adapter: ClipAdapter, fps: float, span: float) -> WindowedModel:
     return WindowedModel(span, frame_format, embed)
 
 
-def _window_track(features: Callable[[JpegVideo], Tensor], frame_format: FrameFormat, span: float) -> WindowedModel:
-    """Wrap a function that maps a video to features (D,), so that it is applied to each window separately."""
-
-    def embed(video: JpegVideo, starts: np.ndarray) -> Iterator[np.ndarray]:
-        for start in starts:
-            first = int(np.clip(round(start * video.fps), 0, video.num_frames - 1))
-            end = int(np.clip(round((start + span) * video.fps), first + 1, video.num_frames))
-            jpegs = [video.jpeg(position) for position in range(first, end)]
-            yield features(JpegVideo.from_jpegs(jpegs, video.fps)).numpy()
-
-    return WindowedModel(span, frame_format, embed)
-
-
-def _step_track(adapter: EventAdapter, path: Path) -> WindowedModel:
-    """Wrap an event detector so that each requested window gets the features of the detector's nearest step.
-
-    A window cannot be treated as a separate video, because its features depend on the context before and after it.
-    """
-    window = adapter.config.window
-    steps = adapter.step_features(path)
-    features = np.empty(0, np.float32)
-    num_read = 0
-
-    def embed(_: JpegVideo, starts: np.ndarray) -> Iterator[np.ndarray]:
-        nonlocal features, num_read
-        for center in starts + window / 2:
-            while num_read <= center * STEPS_PER_WINDOW / window:
-                with hidden_progress():
-                    features = next(steps, features)
-                num_read += 1
-            yield features
-
-    return WindowedModel(window, adapter.config.frame_format, embed, reads_file=True)
-
-
 def _backbone_features(backbone: FrozenBackbone, device: torch.device, video: JpegVideo) -> Tensor:
     whole = View("frames", num_frames=backbone.num_frames, side=backbone.side)
     (view,) = sample_views(video, video.fps, {"frames": whole}).values()
@@ -272,10 +219,7 @@ class Extractor:
                 self.models += [member.adapter for member in model.members]
                 self.digests.append(model.digest)
 
-        if window and all(
-            isinstance(one, EventAdapter) or (isinstance(one, ClipAdapter) and one.config.sampling.spacing == "stride")
-            for one in self.models
-        ):
+        if window and all(isinstance(model, Adapter) and model.has_fixed_window for model in self.models):
             raise UserError("--window does not apply to a model whose clips or windows have a fixed length.")
         self.window = window or _DEFAULT_WINDOW
         first = self.models[0]
@@ -301,15 +245,13 @@ class Extractor:
         for model in self.models:
             if isinstance(model, ClipAdapter):
                 tracks.append(_clip_track(model, fps, self.window))
-            elif isinstance(model, EventAdapter):
-                tracks.append(_step_track(model, video))
-            elif isinstance(model, FrozenBackbone):
+            elif isinstance(model, ViewAdapter):
+                tracks.append(model.track(video, self.window))
+            else:
+                assert isinstance(model, FrozenBackbone)
                 frame_format = FrameFormat(short_side=model.side, jpeg_quality=95)
                 features = partial(_backbone_features, model, self.device)
-                tracks.append(_window_track(features, frame_format, self.window))
-            else:
-                features = partial(model.features, protocol=model.protocol(), branch=None, layer=None)
-                tracks.append(_window_track(features, model.config.frame_format, self.window))
+                tracks.append(window_track(features, frame_format, self.window))
         return tracks
 
     def write(self, video: Path, output: Path) -> str:

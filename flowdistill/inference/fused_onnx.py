@@ -154,7 +154,7 @@ def _call(
 
 
 def build_graph(model: FusedModel, example: Example, cache: Path | None) -> onnx.ModelProto:
-    """Build the graph from a sample's views to its ``probabilities`` or ``scores``, and its ``familiarity``.
+    """Build the graph from a sample's views to the outputs of the heads.
 
     Args:
         model: The model, on the CPU.
@@ -178,9 +178,8 @@ def build_graph(model: FusedModel, example: Example, cache: Path | None) -> onnx
         _call(graph, callee, f"encoders/{name}/", [name, *weights], outputs)
 
     heads = _trace_heads(model.heads, example.features).graph
-    outputs = model.heads.outputs if model.config.finds_events else ["probabilities", "familiarity"]
     weights = _move_weights(heads, graph, "head_weights/")
-    _call(graph, heads, "heads/", [*model.heads.inputs, *weights], outputs)
-    for name, value in zip(outputs, heads.output, strict=True):
+    _call(graph, heads, "heads/", [*model.heads.inputs, *weights], model.heads.outputs)
+    for name, value in zip(model.heads.outputs, heads.output, strict=True):
         graph.output.append(helper.make_value_info(name, value.type))
     return helper.make_model(graph, ir_version=10, opset_imports=[helper.make_opsetid("", _OPSET)])

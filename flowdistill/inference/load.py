@@ -10,10 +10,10 @@ import safetensors.torch
 
 from flowdistill.encoders.backbones import fetch_backbone
 from flowdistill.encoders.fitted_model import FusedModel
-from flowdistill.inference.adapters import ClipAdapter, EventAdapter, ViewAdapter
+from flowdistill.inference.adapters import ClipAdapter, ViewAdapter
 from flowdistill.inference.encoder_plugins import load_encoder_plugins
 from flowdistill.inference.export import MEMBERS_FOLDER, LoadedWeights
-from flowdistill.inference.predictor import EnsemblePredictor, Predictor
+from flowdistill.inference.predictor import EnsemblePredictor, FittedKind, Predictor
 from flowdistill.runs.distill_folder import DistillFolder
 from flowdistill.runs.layout import ENSEMBLE_FILE, FUSION
 from flowdistill.runs.model_names import locate_model, main_evaluation, protocol_of, trained_weights
@@ -97,9 +97,10 @@ def load_model(
     if find_model(path):
         load_encoder_plugins(plugins or run_plugins(Path(name)))
         weights = LoadedWeights(path.absolute(), *read_weights_file(path))
-        model = _load_fused_model(weights, backbone, device)
-        adapter = EventAdapter if model.config.finds_events else ViewAdapter
-        return Predictor(adapter(model, str(name), run_layout(Path(name)), num_threads), num_threads, weights)
+        kind = _fitted_kind(weights)
+        model = _load_fused_model(kind, weights, backbone, device)
+        adapter = kind.adapter_type(model, str(name), run_layout(Path(name)), num_threads)
+        return kind.predictor_type(adapter, num_threads, weights)
     load_plugins(plugins)
     if backbone is not None:
         raise UserError(f"backbone applies only to a model from `fit`, not to {name}.")
@@ -211,14 +212,23 @@ def _check_model_plugin(name: str) -> None:
         check_unedited(module.removeprefix(PLUGIN_PREFIX))
 
 
-def _load_fused_model(weights: LoadedWeights, backbone: str | Path | None, device: str) -> FusedModel:
+def _fitted_kind(weights: LoadedWeights) -> FittedKind:
+    """Decide whether a model from ``fit`` classifies clips or finds events. Nothing asks again after this."""
+    if weights.metadata.get("config", {}).get("finds_events"):
+        from flowdistill.events.predictor import EVENT_MODEL
+
+        return EVENT_MODEL
+    return FittedKind(FusedConfig, FusedModel, ViewAdapter, Predictor)
+
+
+def _load_fused_model(kind: FittedKind, weights: LoadedWeights, backbone: str | Path | None, device: str) -> FusedModel:
     """Load a model from ``fit`` with the backbone that it was trained with, which may have moved to ``backbone``."""
     path, content, metadata = weights
     tensors = safetensors.torch.load(content)
     try:
-        config = parsed(FusedConfig, metadata.get("config", {}), "config")
+        config = parsed(kind.config_type, metadata.get("config", {}), "config")
     except UserError:
-        raise UserError(f"{path} was saved by another version of flowdistill. Run `flowdistill fit` again.") from None
+        raise UserError(f"{path} is from another version of flowdistill, so run `flowdistill fit` again.") from None
 
     if config.backbone and config.int8:
         if device == "cuda":
@@ -229,7 +239,7 @@ def _load_fused_model(weights: LoadedWeights, backbone: str | Path | None, devic
     if config.backbone is None:
         if backbone is not None:
             raise UserError(f"{path} was trained without a backbone, so the backbone {backbone} cannot be used.")
-        return FusedModel(config, tensors, choose_device(device))
+        return kind.model_type(config, tensors, choose_device(device))
     try:
         location = fetch_backbone(
             str(backbone or locate_backbone(config.backbone, path)), config.encoders["appearance"].identity["backbone"]
@@ -237,7 +247,7 @@ def _load_fused_model(weights: LoadedWeights, backbone: str | Path | None, devic
     except UserError as error:
         hint = "If the original backbone has moved, pass its new path as --backbone, or as `backbone` to load_model."
         raise UserError(str(error) if backbone else f"{error} {hint}") from None
-    return FusedModel(config, tensors, choose_device(device), str(location.absolute()))
+    return kind.model_type(config, tensors, choose_device(device), str(location.absolute()))
 
 
 def create_model(

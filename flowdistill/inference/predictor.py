@@ -9,19 +9,20 @@ from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from functools import cache, partial
 from pathlib import Path
-from typing import Any, Literal, TypeAlias
+from typing import Any, Literal, NamedTuple, TypeAlias
 
 import numpy as np
 import torch
 
+from flowdistill.encoders.fitted_model import FusedModel
 from flowdistill.encoders.rows import Arrays
 from flowdistill.frames.in_memory import encode_frames, read_file, stored_fps, to_uint8, warn_if_flat
 from flowdistill.frames.sliding_windows import VideoReader
 from flowdistill.frames.views import STEPS_PER_WINDOW
-from flowdistill.inference.adapters import Adapter, EventAdapter, ViewAdapter
+from flowdistill.inference.adapters import Adapter, ViewAdapter
 from flowdistill.inference.averaging import average_members
 from flowdistill.inference.events import Span, list_spans, total_seconds
-from flowdistill.inference.export import LoadedWeights, export_model
+from flowdistill.inference.export import LoadedWeights, export_model, write_files
 from flowdistill.inference.gradcam import GradCam, Over, grad_cam
 from flowdistill.inference.limits import SEPARATOR, Limits, VideoProperties, WarningSummary
 from flowdistill.inference.prediction import Prediction
@@ -43,6 +44,7 @@ from flowdistill.inference.video import (
     watch,
     without_secrets,
 )
+from flowdistill.runs.spec import FusedConfig
 from pipeline_lib.artifacts.checksums import digest
 from pipeline_lib.artifacts.progress import Progress
 from pipeline_lib.config.experiments import EvalConfig
@@ -86,7 +88,10 @@ class Predictor:
         device: The device that the model runs on.
         path: The weights file that the model was loaded from. None for an ensemble.
         metadata: The metadata of that file, such as the ``specification`` of the training.
+        context_seconds: How much video the model uses from before a window. A shorter video may have missed events.
     """
+
+    context_seconds = 0.0
 
     def __init__(self, adapter: Adapter, num_threads: int = 1, weights: LoadedWeights | None = None) -> None:
         self._adapter = adapter
@@ -125,11 +130,6 @@ class Predictor:
     def config(self) -> Any:
         """The model's architecture and preprocessing settings. For an ensemble, use :attr:`members`."""
         return self.adapter.config
-
-    @property
-    def finds_events(self) -> bool:
-        """Whether this is an event detector, which was trained on recordings, as opposed to a clip classifier."""
-        return isinstance(self._adapter, EventAdapter)
 
     @property
     def _limits(self) -> Limits:
@@ -205,14 +205,26 @@ class Predictor:
             member.adapter.check_classifier()
             member.adapter.protocol(num_clips, num_crops)
 
-    def check_windows(self, window: float | None = None, every: float | None = None) -> None:
+    def check_windows(
+        self,
+        window: float | None = None,
+        every: float | None = None,
+        num_clips: NumClips | None = None,
+        num_crops: Literal[1, 3] | None = None,
+    ) -> None:
         """Raise ``UserError`` unless the model can compute a :meth:`timeline` with these arguments."""
-        self.check_classifier()
+        self.check_classifier(num_clips, num_crops)
         for name, seconds in {"every": every, "window": window}.items():
             if seconds is not None and not 0 < seconds < math.inf:
                 raise UserError(f"{name} must be a positive number of seconds, got {seconds}.")
-            if seconds and self.finds_events:
-                raise UserError(f"{self.name} always uses the windows that it was trained with. Leave out `{name}`.")
+
+    def check_threshold(self, threshold: float | None) -> None:
+        """Raise ``UserError`` unless the events of the model's timelines can be selected with this threshold."""
+        if threshold is not None:
+            raise UserError("--threshold does not apply to a model of trimmed clips.")
+
+    def check_averaging(self) -> None:
+        """Raise ``UserError`` if the model cannot be a member of an ensemble."""
 
     def _combine(self, predictions: Sequence[Prediction]) -> Prediction:
         """Combine the predictions of the members."""
@@ -283,10 +295,7 @@ class Predictor:
         key = digest([self.digest, self.device.type, window, every, num_clips, num_crops])[:16]
         with as_file(video) as path, tempfile.TemporaryDirectory() as temporary:
             folder = (cache or Path(temporary)) / key
-            if isinstance(self._adapter, EventAdapter):
-                timeline = self._adapter.timeline(path, folder)
-            else:
-                timeline = self._window_timeline(path, protocols, window, every, folder)
+            timeline = self._timeline(path, protocols, window, every, folder)
 
         if warn:
             _warn(timeline.video, timeline.warning)
@@ -294,7 +303,7 @@ class Predictor:
         _warn_of_spans(timeline, timeline.unfamiliar_spans, "are unfamiliar, so their scores are unreliable")
         return replace(timeline, model=self.name)
 
-    def _window_timeline(
+    def _timeline(
         self, path: Path, protocols: Sequence[EvalConfig], window: float | None, every: float | None, cache: Path
     ) -> Timeline:
         """Compute the timeline of a clip classifier."""
@@ -391,14 +400,8 @@ class Predictor:
         name = without_secrets(video_name(source)) if isinstance(source, str | Path) else "The stream"
         warn_once = cache(partial(_warn, name))
 
-        def classify(stream: Stream) -> Iterator[Prediction]:
-            for frames in self._windows(stream, window, every):
-                warning = self._limits.check(stream.properties(frames.end - frames.start), is_window=True)
-                yield replace(self._classify_window(frames, protocols), warning=warning)
-
         def predict(stream: Stream) -> Iterator[Prediction]:
-            adapter = self._adapter
-            for prediction in adapter.stream(stream, every) if isinstance(adapter, EventAdapter) else classify(stream):
+            for prediction in self._stream(stream, protocols, window, every):
                 for warning in prediction.warning.split(SEPARATOR):
                     warn_once(warning)
                 yield prediction
@@ -407,6 +410,14 @@ class Predictor:
 
         connect = partial(open_stream, source, fps or self._default_fps)
         return watch(connect, predict, Prediction.blank(self.classes), every or 1.0, reconnect)
+
+    def _stream(
+        self, stream: Stream, protocols: Sequence[EvalConfig], window: float | None, every: float | None
+    ) -> Iterator[Prediction]:
+        """Classify the windows of a stream, until it ends or its connection is lost."""
+        for frames in self._windows(stream, window, every):
+            warning = self._limits.check(stream.properties(frames.end - frames.start), is_window=True)
+            yield replace(self._classify_window(frames, protocols), warning=warning)
 
     def features(
         self,
@@ -478,7 +489,11 @@ class Predictor:
             assert member._weights is not None
             members.append((member.adapter, member._weights))
         ensemble = self.ensemble if isinstance(self, EnsemblePredictor) else None
-        return export_model(members, ensemble, Path(folder), onnx, pytorch)
+        return export_model(members, ensemble, Path(folder), onnx, pytorch, self._write_export)
+
+    def _write_export(self, weights: LoadedWeights, folder: Path, onnx: bool, pytorch: bool) -> None:
+        """Write the export of a single model into an empty folder."""
+        write_files(self.adapter, weights, folder, onnx, pytorch)
 
     def gradcam(
         self,
@@ -569,6 +584,15 @@ class Predictor:
         return [decoded[adapter.frame_format] for adapter in adapters]
 
 
+class FittedKind(NamedTuple):
+    """The classes that load and run one kind of model from ``fit``."""
+
+    config_type: type[FusedConfig]
+    model_type: type[FusedModel]
+    adapter_type: type[ViewAdapter]
+    predictor_type: type[Predictor]
+
+
 class EnsemblePredictor(Predictor):
     """A weighted average of classifiers, each with its own preprocessing.
 
@@ -580,8 +604,7 @@ class EnsemblePredictor(Predictor):
     def __init__(self, members: Sequence[Predictor], ensemble: EnsembleConfig) -> None:
         first = members[0]
         for member in members:
-            if member.finds_events:
-                raise UserError(f"{member.name} detects events, but only clip classifiers can be averaged.")
+            member.check_averaging()
             if member.classes != first.classes or member.config.multi_label != first.config.multi_label:
                 raise UserError(
                     f"{member.name} and {first.name} have different classes, or only one of them is multi-label, so "

@@ -6,8 +6,20 @@ from typing import Self
 import numpy as np
 
 from flowdistill.inference.events import Event, Span, is_within
-from flowdistill.inference.segmentation import segments
 from pipeline_lib.datasets.reserved_labels import BACKGROUND
+
+
+def segments(labels: np.ndarray) -> np.ndarray:
+    """Return the (start, exclusive end, class) of each run of active frames, as int (N, 3) sorted by start."""
+    num_frames, num_classes = labels.shape
+    padded = np.zeros((num_classes, num_frames + 2), bool)
+    padded[:, 1:-1] = labels.T
+
+    # Because of the padding, the changes of each class alternate between a start and an end.
+    changes = np.flatnonzero(padded[:, 1:] != padded[:, :-1])
+    classes, starts = np.divmod(changes[::2], num_frames + 1)
+    ends = changes[1::2] % (num_frames + 1)
+    return np.column_stack([starts, ends, classes])[np.lexsort((classes, starts))]
 
 
 @dataclass(frozen=True)

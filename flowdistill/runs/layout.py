@@ -3,14 +3,12 @@
 from dataclasses import dataclass
 from pathlib import Path
 
-from pipeline_lib.utils.errors import UserError
-
 EXCLUDE_FROM_FINGERPRINT = True
 
 HEADER = "# flowdistill fit "
 """The start of a run's ``config.yaml``, which marks a folder as an output of ``fit``."""
 VIDEO_LIST = "videos.json"
-RECORDINGS = "recordings.json"
+SAMPLES = "samples.parquet"
 FUSION = "model.safetensors"
 ENSEMBLE_FILE = "ensemble.json"
 FUSION_RESULTS = "results.json"
@@ -70,16 +68,3 @@ def is_run(path: Path) -> bool:
     config = RunLayout(path).config()
     # Editors on Windows may add a byte order mark.
     return config.is_file() and config.read_text("utf-8-sig", "replace").startswith(HEADER)
-
-
-def refuse_review_folder(folder: Path) -> None:
-    """Raise ``UserError`` if a folder holds work from the former command ``review``, which a fit would ignore."""
-    files = list(folder.glob("codings/**/*.json"))
-    if is_run(folder):
-        files += [folder / name for name in ("edits.csv", "regions.csv", "sheet.csv") if (folder / name).is_file()]
-    if files:
-        raise UserError(
-            f"{folder} is left untouched because it holds work from the removed command `review`, such as {files[0]}: "
-            "export its labels with `flowdistill review RUN -o labels.csv` at commit bea3219f, and fit them in a new "
-            "folder."
-        )

@@ -1,9 +1,10 @@
 """Define the records that ``flowdistill fit`` passes between its steps, and the configuration of a fitted model."""
 
+from collections.abc import Iterable, Mapping
 from pathlib import Path
-from typing import Any
+from typing import Any, ClassVar
 
-from flowdistill.runs.layout import FUSION, VIDEO_LIST, RunLayout, is_run, refuse_review_folder
+from flowdistill.runs.layout import FUSION, VIDEO_LIST, RunLayout, is_run
 from flowdistill.runs.trust import check_links
 from pipeline_lib.artifacts.checksums import digest
 from pipeline_lib.artifacts.provenance import read_metadata
@@ -15,16 +16,6 @@ from pipeline_lib.utils.errors import UserError
 
 MOTION_WEIGHTS = PACKAGE / "models" / "motion_encoder.safetensors"
 """The shipped motion encoder and its codebooks. The metadata holds the training's spec and provenance."""
-BUILTIN_ENCODERS = {
-    "activity": "flowdistill.encoders.activity:ActivityEncoder",
-    "appearance": "flowdistill.encoders.appearance:AppearanceEncoder",
-    "change": "flowdistill.encoders.change:ChangeEncoder",
-    "motion": "flowdistill.encoders.motion:MotionEncoder",
-    "scene": "flowdistill.encoders.scene:SceneEncoder",
-}
-"""The class of each encoder. They are imported by name, because planning must not import torch."""
-CHANGED_PIXELS = "change.counts"
-"""The name of the features that ``fitting.classifiers.thresholds`` is applied to."""
 BACKBONE_ALIASES = {
     "none": None,
     "vjepa2": "facebook/vjepa2-vitl-fpc16-256-ssv2@4aa02df83918538fc21cfaf576382fa20e489a80",
@@ -38,11 +29,10 @@ def run_layout(run: Path) -> RunLayout | None:
     Every command opens a run through this function, which makes sure that no link can redirect a write.
 
     Raises:
-        UserError: If the run contains a link that the user has not approved, or labels from ``review``.
+        UserError: If the run contains a link that the user has not approved.
     """
     if not is_run(run):
         return None
-    refuse_review_folder(run)
     check_links(run)
     return RunLayout(run.absolute())
 
@@ -58,23 +48,33 @@ def find_model(path: Path) -> Path | None:
     return path / FUSION
 
 
-def encoder_names(plugin_encoders: list[str], backbone: str | None, window: float | None) -> list[str]:
-    """List the built-in and plug-in encoders of a run. ``window`` is None for clips."""
-    names = ["motion", *plugin_encoders]
-    if window:
-        names += ["activity", "change", "scene"]
-    if backbone:
-        names.append("appearance")
-    return sorted(set(names))
-
-
 class EncoderOptions(Section):
-    """The settings of a run that its encoders are built with."""
+    """The settings of a run that its encoders are built with.
+
+    The class variables describe the encoders of clips. A subclass replaces them for another kind of sample.
+    """
+
+    builtin: ClassVar[Mapping[str, str]] = {
+        "appearance": "flowdistill.encoders.appearance:AppearanceEncoder",
+        "motion": "flowdistill.encoders.motion:MotionEncoder",
+    }
+    """The class of each built-in encoder. They are imported by name, because planning must not import torch."""
+    view_kinds: ClassVar[tuple[str, ...]] = ("frames", "pairs")
+    """The kinds of ``View`` that can be computed from a sample."""
+    embed_module: ClassVar[str] = "flowdistill.fitting.features.embed"
+    """The module that decodes the videos and runs the encoders. Its code is part of the cache key."""
 
     backbone: str | None = None
     int8: bool = True
     window: float | None = None
     """Seconds per window of a recording. None for clips."""
+
+    def encoder_names(self, plugin_encoders: Iterable[str]) -> list[str]:
+        """List the built-in and the plug-in encoders of a run."""
+        names = {*self.builtin, *plugin_encoders}
+        if not self.backbone:
+            names.remove("appearance")
+        return sorted(names)
 
 
 class HeadOptions(Section):
@@ -185,8 +185,6 @@ class FitSpec(Section):
     num_folds: int
     """The number K of cross-validation folds. The manifest has K + 2 splits: the ``folds``, the ``validation_split``
     and the ``final_split``."""
-    window: float | None = None
-    """The seconds per window of a recording, or None for clips."""
     manifest: Path
     """The folder of the manifest, which holds the labels, groups and folds."""
     footage: dict[str, Footage] = {}
@@ -195,9 +193,13 @@ class FitSpec(Section):
     """The decoding error of each video in ``footage`` that could not be decoded."""
     encoders: dict[str, EncoderRecord] = {}
     frame_format: FrameFormat = FrameFormat()
-    backbone: str | None = None
-    int8: bool = True
+    encoder_options: EncoderOptions = EncoderOptions()
     class_weights: bool = True
+
+    @property
+    def backbone(self) -> str | None:
+        """The backbone of the ``appearance`` encoder, if there is one."""
+        return self.encoder_options.backbone
 
     @property
     def layout(self) -> RunLayout:
@@ -208,11 +210,6 @@ class FitSpec(Section):
     def video_list(self) -> Path:
         """The list of the usable videos, in the format of a shard list."""
         return self.manifest / VIDEO_LIST
-
-    @property
-    def encoder_options(self) -> EncoderOptions:
-        """The settings that the encoders are built with."""
-        return EncoderOptions(backbone=self.backbone, int8=self.int8, window=self.window)
 
     @property
     def folds(self) -> list[int]:
@@ -244,17 +241,13 @@ class FusedConfig(Section):
     """Null if no appearance features are used."""
     int8: bool = True
     window: float = 1.0
-    """The sliding window length in seconds. For a clip classifier, it is the median duration of the training clips."""
+    """The seconds of video that the model saw at once in training, which is the median duration of the clips."""
     fps: float = 25.0
     """The median frame rate of the training videos, after resampling."""
-    point_classes: tuple[str, ...] = ()
-    """The classes whose events have no duration."""
     aspect_ratios: tuple[float, ...] = ()
     """The distinct ratios of width to height among the training videos."""
     training_clips: dict[str, tuple[float, float, float]] = {}
-    """For a clip classifier, the result of ``pipeline_lib.loading.training_clips.summarize_clips``."""
-    finds_events: bool = False
-    """Whether the model is an event detector, which was trained on recordings and scores sliding windows."""
+    """The result of ``pipeline_lib.loading.training_clips.summarize_clips``."""
     thresholds: tuple[float, ...] | None = None
     """The decision threshold of each class. None if the classes are mutually exclusive."""
 
@@ -271,4 +264,4 @@ class FusedConfig(Section):
     @property
     def encoder_options(self) -> EncoderOptions:
         """The settings that the encoders were built with."""
-        return EncoderOptions(backbone=self.backbone, int8=self.int8, window=self.window if self.finds_events else None)
+        return EncoderOptions(backbone=self.backbone, int8=self.int8)

@@ -16,18 +16,18 @@ from pipeline_lib.config.data import DatasetConfig, FrameFormat
 SPEC = FitSpec(run=Path(), dataset=DatasetConfig(format="table"), num_folds=3, manifest=Path())
 
 
-def motion_spec(run: Path, videos: list[Path], window: float | None, **settings: object) -> FitSpec:
+def motion_spec(run: Path, videos: list[Path], options: EncoderOptions, **settings: object) -> FitSpec:
     """Describe the real motion features of videos at 15 fps, without the data checks that `fit` would run first."""
     footage = {}
     for video in videos:
         footage[video.stem] = Footage(content=file_digest(video), file=str(video), probe={"fps": 15.0})
-    encoder = encoder_record("motion", EncoderOptions(window=window), FrameFormat(jpeg_quality=100))
+    encoder = encoder_record("motion", options, FrameFormat(jpeg_quality=100))
     dataset = DatasetConfig(format="table", **settings)
     return FitSpec(
         run=run,
         dataset=dataset,
         num_folds=3,
-        window=window,
+        encoder_options=options,
         manifest=run,
         footage=footage,
         encoders={"motion": encoder},

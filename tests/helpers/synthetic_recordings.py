@@ -13,9 +13,8 @@ from small_fit import write_video
 from flowdistill.encoders.base import encoder_code
 from flowdistill.encoders.rows import RowWriter
 from flowdistill.encoders.store import feature_attributes
-from flowdistill.fitting.assemble import Fitted
-from flowdistill.fitting.labels.reading import read_labels
-from flowdistill.fitting.recordings.timelines import fit_timelines
+from flowdistill.events.labels import EventLabels, read_recordings
+from flowdistill.events.train import FittedEvents, fit_timelines
 from flowdistill.fitting.train import make_spec
 from flowdistill.frames.sliding_windows import Timing
 from flowdistill.runs.options import FitOptions
@@ -72,9 +71,11 @@ def write_run(
     labels.to_csv(folder / "events.csv", index=False)
 
     options = FitOptions(labels=str(folder / "events.csv"), window=2, folds=3)
-    spec = make_spec(folder / "run", options, read_labels(options), 1)
+    spec = make_spec(folder / "run", options, read_recordings(options), 1)
     names = [feature.encoder for feature in signals]
-    encoders = {name: EncoderRecord(name=name, identity={}, code=encoder_code(name)) for name in names}
+    encoders = {
+        name: EncoderRecord(name=name, identity={}, code=encoder_code(name, spec.encoder_options)) for name in names
+    }
     spec = spec.model_copy(update={"encoders": encoders, "rejected": {undecodable: "broken"} if undecodable else {}})
 
     random = np.random.RandomState(0)
@@ -94,6 +95,12 @@ def write_run(
     return spec
 
 
-def fit(folder: Path, labels: pd.DataFrame, **options: Any) -> Fitted:
+def labels_of(spec: FitSpec) -> EventLabels:
+    """Read the labels that ``write_run`` has written."""
+    return read_recordings(FitOptions(labels=str(spec.run.with_name("events.csv")), window=2))
+
+
+def fit(folder: Path, labels: pd.DataFrame, **options: Any) -> FittedEvents:
     """Fit on the result of ``write_run``."""
-    return fit_timelines(write_run(folder, labels, **options))
+    spec = write_run(folder, labels, **options)
+    return fit_timelines(spec, labels_of(spec))

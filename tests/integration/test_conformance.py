@@ -271,7 +271,7 @@ def any_model(trained, tmp_path_factory: pytest.TempPathFactory) -> Callable[[st
     return model
 
 
-every_kind = pytest.mark.parametrize("kind", [*MODELS, "events"])
+every_kind = pytest.mark.parametrize("kind", [*MODELS, pytest.param("events", marks=pytest.mark.events)])
 
 
 @every_kind

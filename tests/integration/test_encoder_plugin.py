@@ -69,6 +69,7 @@ def test_the_plugin_works_on_clips(plugin: Path, tmp_path: Path) -> None:
         load_model("run", plugins=[plugin])
 
 
+@pytest.mark.events
 def test_the_plugin_works_on_recordings(plugin: Path, tmp_path: Path) -> None:
     labels = (["green"] * 5 + ["red"] * 5) * 2 + ["green"] * 3
     for seed in range(3):

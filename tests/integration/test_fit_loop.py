@@ -31,8 +31,8 @@ import flowdistill
 from flowdistill.fitting.features import extract
 
 signal.signal(signal.SIGINT, signal.default_int_handler)
-extract.MIN_WORK_PER_PROCESS["clips"] = 1
-extract.Embedder = None  # This process must not compute any features itself.
+extract.Embedder.min_work_per_process = 1
+extract.Embedder.embed = None  # This process must not compute any features itself.
 """
 
 

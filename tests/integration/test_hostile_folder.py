@@ -18,7 +18,7 @@ from flowdistill import fit
 from flowdistill.__main__ import main
 from flowdistill.runs.layout import HEADER
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.events]
 
 VIDEO = "../videos/0x.mp4"
 COMMANDS = (

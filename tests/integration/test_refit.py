@@ -6,6 +6,7 @@ The videos are tiny and a color encoder replaces the expensive built-in ones. Th
 """
 
 import json
+import pkgutil
 import shutil
 import sys
 import tempfile
@@ -14,6 +15,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import cache
+from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 from unittest.mock import patch
@@ -39,10 +41,8 @@ from flowdistill import FitResult, RunFeatures, UserError, fit, load_model
 from flowdistill.__main__ import main
 from flowdistill.encoders import rows
 from flowdistill.fitting import fit as fit_module
-from flowdistill.fitting import run_folder, train
-from flowdistill.fitting.features import embed
-from flowdistill.fitting.recordings import timelines
-from flowdistill.runs.spec import encoder_names
+from flowdistill.fitting import run_folder
+from flowdistill.runs.spec import EncoderOptions
 from pipeline_lib.artifacts import atomic, fingerprint
 from pipeline_lib.artifacts.provenance import read_metadata
 from pipeline_lib.utils.errors import TooFewLabels
@@ -52,6 +52,7 @@ pytestmark = pytest.mark.filterwarnings("ignore::flowdistill.DataWarning")
 # The name of the weights is computed, so that only `identity` can reveal a change. Every edit keeps the file's size.
 PLUGIN = """
 import json
+from importlib.util import find_spec
 from pathlib import Path
 import torch
 from flowdistill import FrozenEncoder, HeadOptions, View, register_encoder
@@ -73,6 +74,7 @@ class Tint(FrozenEncoder):
 """
 INDICES = st.integers(0, 11)
 SOURCE_HASHES = cache(fingerprint.source_hashes)
+KINDS = ["clips", "recordings"] if find_spec("flowdistill.events") else ["clips"]
 STEPS: Counter[str] = Counter()
 
 
@@ -105,8 +107,10 @@ def video_bytes(kind: str, seed: int) -> bytes:
 @pytest.fixture(autouse=True)
 def cheap_fit(monkeypatch: pytest.MonkeyPatch) -> None:
     expensive = {"motion", "activity"}
-    monkeypatch.setattr(train, "encoder_names", lambda *arguments: sorted(set(encoder_names(*arguments)) - expensive))
-    monkeypatch.setattr(timelines, "timelines_report", lambda *_, **__: "")
+    names = EncoderOptions.encoder_names
+    monkeypatch.setattr(EncoderOptions, "encoder_names", lambda *arguments: sorted(set(names(*arguments)) - expensive))
+    if "recordings" in KINDS:
+        monkeypatch.setattr("flowdistill.events.train.timelines_report", lambda *_, **__: "")
     # Even these short recordings then have several blocks from which to resume.
     monkeypatch.setattr(rows, "BLOCK_ROWS", 8)
     # Each of these would take a tenth of the time of such a small fit.
@@ -210,10 +214,11 @@ class Project(RuleBasedStateMachine):
 
     def refit(self) -> FitResult | None:
         """Refit, and check that no unchanged video is decoded. Return None if there are too few labels."""
-        decoder = "extract_video" if self.kind == "clips" else "read_windows"
+        decoder = "fitting.features.embed.extract_video" if self.kind == "clips" else "events.embed.read_windows"
+        decoder = f"flowdistill.{decoder}"
         before = self.saved_files()
         try:
-            with patch.object(embed, decoder, wraps=getattr(embed, decoder)) as decode:
+            with patch(decoder, wraps=pkgutil.resolve_name(decoder)) as decode:
                 result = self.result = self.fit()
         except TooFewLabels:
             assert self.saved_files() == before
@@ -254,7 +259,7 @@ class Project(RuleBasedStateMachine):
         np.testing.assert_allclose(self.predict(load_model(self.run), video), expected, atol=1e-3)
         shutil.rmtree(fresh.run.parent)
 
-    @initialize(kind=st.sampled_from(["clips", "recordings"]), uses_dataframe=st.booleans(), interval=st.integers(3, 9))
+    @initialize(kind=st.sampled_from(KINDS), uses_dataframe=st.booleans(), interval=st.integers(3, 9))
     def start(self, kind: str, uses_dataframe: bool = False, interval: int = 1) -> None:
         self.kind = kind
         self.uses_dataframe = uses_dataframe
@@ -446,7 +451,7 @@ def project() -> Iterator[Project]:
     project.teardown()
 
 
-@pytest.mark.parametrize("kind", ["clips", pytest.param("recordings", marks=pytest.mark.slow)])
+@pytest.mark.parametrize("kind", ["clips", pytest.param("recordings", marks=[pytest.mark.slow, pytest.mark.events])])
 def test_a_project_survives_moves_a_renamed_video_and_interruptions(project: Project, kind: str) -> None:
     project.start(kind)
     project.move_project(copy=True)
@@ -477,6 +482,7 @@ def test_an_edited_plugin_is_used_after_a_restart_and_leaves_loaded_models_alone
 
 
 @pytest.mark.slow
+@pytest.mark.events
 def test_the_features_command_gives_the_windows_that_the_model_was_trained_on(project: Project) -> None:
     project.start("recordings")
     stored = RunFeatures(project.run)
@@ -491,6 +497,7 @@ def test_the_features_command_gives_the_windows_that_the_model_was_trained_on(pr
 
 
 @pytest.mark.slow
+@pytest.mark.events
 def test_an_encoder_error_is_not_blamed_on_the_video(project: Project) -> None:
     project.start("recordings")
     project.gain = 10**6

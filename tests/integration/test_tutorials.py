@@ -64,6 +64,7 @@ def recordings(media: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
     return folder
 
 
+@pytest.mark.events
 def test_recordings_are_not_divided_and_every_frame_gets_probabilities(recordings: Path) -> None:
     manifest = pd.read_parquet(open_run(recordings / "run").manifest / "manifest.parquet")
     assert (manifest.filter(like="subset_").groupby(manifest["group"]).nunique() == 1).all(axis=None)
@@ -83,6 +84,7 @@ def test_recordings_are_not_divided_and_every_frame_gets_probabilities(recording
     assert np.load(recordings / "features/long.npy").shape == (-(-num_frames // 8), width)
 
 
+@pytest.mark.events
 def test_finished_features_are_reused_and_different_settings_are_never_mixed(
     recordings: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -108,11 +110,13 @@ def test_finished_features_are_reused_and_different_settings_are_never_mixed(
         "predict run long.mp4 --timeline -o long.mp4",
     ],
 )
+@pytest.mark.events
 def test_misuse_is_refused_and_keeps_the_labels(recordings: Path, monkeypatch: pytest.MonkeyPatch, words: str) -> None:
     monkeypatch.chdir(recordings)
     assert main(words.split()) == 2 and Path("events.csv").read_text().startswith("path,")
 
 
+@pytest.mark.events
 def test_a_timm_backbone_gives_features(recordings: Path, tmp_path: Path) -> None:
     command = ["features", "timm/resnet18.a1_in1k", "-o", str(tmp_path)]
     # A run without results does not lock the folder to its settings.
@@ -133,6 +137,7 @@ player.readyState ? click() : player.addEventListener("loadedmetadata", click);
 </script>"""
 
 
+@pytest.mark.events
 def test_a_click_in_the_timeline_seeks(recordings: Path) -> None:
     if not (chromium := shutil.which("chromium")):
         pytest.skip("no `chromium` on PATH, and pip cannot install one: apt-get install chromium")

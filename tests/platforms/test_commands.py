@@ -30,7 +30,7 @@ from tiny_backbones import tiny_backbone
 
 import flowdistill
 from flowdistill.__main__ import main
-from flowdistill.fitting.features.extract import MIN_WORK_PER_PROCESS
+from flowdistill.fitting.features.embed import Embedder
 from flowdistill.runs.options import read_options, write_options
 
 pytestmark = [
@@ -141,6 +141,7 @@ def test_a_copy_on_another_drive_is_refitted_with_its_own_clips(project: Path, o
     assert feature_files(copy / "run").keys() == feature_files(project / "run").keys()
 
 
+@pytest.mark.events
 def test_fit_finds_recordings_that_were_moved_to_another_drive(tmp_path: Path, other_drive: Path) -> None:
     labels, output = tmp_path / PROJECT / "events.csv", tmp_path / PROJECT / "run"
     videos = [tmp_path / PROJECT / "videos" / name for name in ("a 鼠.mp4", "b.mp4")]
@@ -187,6 +188,7 @@ def test_a_clip_model_with_a_backbone_can_be_exported(project: Path) -> None:
         assert model.predict(f"new/{name}.mp4").topk(1)[0][0] == name
 
 
+@pytest.mark.events
 def test_recordings_can_be_stored_on_two_drives(project: Path, other_drive: Path) -> None:
     videos = [other_drive / PROJECT / "a.mp4", other_drive / PROJECT / "b.mp4", project.parent / "more" / "c 鼠.mp4"]
     for seed, video in enumerate([*videos, other_drive / "new.mp4"]):
@@ -211,7 +213,7 @@ def test_recordings_can_be_stored_on_two_drives(project: Path, other_drive: Path
 
 def test_ctrl_c_stops_fit_and_its_workers_and_a_script_can_resume_it(project: Path) -> None:
     for label, name in LABELS.items():
-        for seed in range(10, 10 + MIN_WORK_PER_PROCESS["clips"]):
+        for seed in range(10, 10 + Embedder.min_work_per_process):
             write_video(project / "clips" / name / f"{label}{seed}x.mp4", square_frames(label, seed))
     num_files = len(feature_files(project / "run"))
 

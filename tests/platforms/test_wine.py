@@ -69,6 +69,7 @@ def test_flow_gives_the_same_result_on_windows_and_keeps_the_videos_that_linux_h
 
 
 @pytest.mark.media
+@pytest.mark.events
 def test_windows_finds_the_same_events_as_linux(media: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     # Train on two recordings from each of the four days, and also predict on two recordings that are held out.
     events = pd.read_csv(media / "thermal_ceiling/events.csv")

@@ -25,7 +25,6 @@ import numpy as np
 import pytest
 import simplejpeg
 import small_tree
-import synthetic_recordings
 import torch
 from markers import slow_except
 from packed_boxes import make_packed_boxes, tiny_detector
@@ -44,6 +43,7 @@ from torch.optim.optimizer import register_optimizer_step_post_hook, register_op
 
 from flowdistill.fitting.clips import summarize
 from flowdistill.fitting.features.extract import extract_features
+from flowdistill.runs.spec import EncoderOptions
 from pipeline_lib.artifacts.fingerprint import read_lock
 from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.artifacts.tables import read_table
@@ -608,10 +608,16 @@ def test_motion_strength(packed):
 # embed, fuse
 
 
-@pytest.mark.parametrize(("case", "window"), [("clips", None), ("recordings", 1.0)])
-def test_embed(case, window, tmp_path):
+@pytest.mark.parametrize("case", ["clips", pytest.param("recordings", marks=pytest.mark.events)])
+def test_embed(case, tmp_path):
     video = write_video(tmp_path / "square.mp4", square_frames("rise", 0))
-    extract_features(motion_spec(tmp_path, [video], window), 1)
+    if case == "clips":
+        extract_features(motion_spec(tmp_path, [video], EncoderOptions()), 1)
+    else:
+        from flowdistill.events.config import WindowOptions
+        from flowdistill.events.embed import WindowEmbedder
+
+        extract_features(motion_spec(tmp_path, [video], WindowOptions(window=1.0)), 1, WindowEmbedder)
     (path,) = tmp_path.rglob("*.npz")
     with np.load(path) as arrays:
         output = {f"features {name}": sketch([arrays[name]]) for name in arrays.files if "." in name}
@@ -634,7 +640,10 @@ def test_fuse(case):
     check_golden("fuse", case, output, probabilities=0.01, weights=0.01, interval=0.01)
 
 
+@pytest.mark.events
 def test_fuse_recordings(tmp_path):
+    import synthetic_recordings
+
     fitted = synthetic_recordings.fit(tmp_path, synthetic_recordings.events("one.mp4"))
     output = {
         "probabilities": sketch(timeline.probabilities.ravel() for timeline in fitted.predictions),

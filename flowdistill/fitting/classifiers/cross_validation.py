@@ -1,7 +1,7 @@
-"""Run nested cross-validation of the heads. The same code serves both clips and recordings."""
+"""Run nested cross-validation of the heads."""
 
 from collections.abc import Collection, Mapping, Sequence
-from typing import Literal, NamedTuple, Protocol
+from typing import Literal, NamedTuple, Protocol, TypeVar
 
 import numpy as np
 import torch
@@ -16,8 +16,6 @@ from pipeline_lib.artifacts.progress import Progress
 
 MAX_CALIBRATION_SAMPLES = 3000
 """Calibration fits only a few weights, so it uses at most this many out-of-fold samples."""
-MIN_SEARCH_STEPS = 50
-"""For recordings, a single inner fold is enough to choose the ridge penalty if it has this many event steps."""
 
 
 class FeatureSource(Protocol):
@@ -86,23 +84,16 @@ class SplitModel:
 
     def _residuals(self, rows: np.ndarray, chains: np.ndarray) -> np.ndarray:
         """Return the regression targets (len(rows), O · len(chains) · S): centered one-hot states, and 0 if unknown."""
-        states = self.targets.neighbor_states(rows, self.split.train)[:, :, chains]
+        states = self.targets.voted_states(rows, self.split.train)[:, :, chains]
         encoded = one_hot(states, self.targets.num_states)
         is_known = encoded.sum(axis=-1, keepdims=True)
         weights = self.split.head_weights[rows].astype(np.float32)
         mean = np.tensordot(weights, encoded, 1) / (np.tensordot(weights, is_known, 1) + 1e-9)
         return np.asarray((encoded - is_known * mean).reshape(len(rows), -1))
 
-    def _search_fold(self, rows: np.ndarray, chains: np.ndarray) -> int | None:
-        """Choose one inner fold on which to compare penalties, or return None if all folds are needed."""
-        if len(self.targets.offsets) == 1:
-            return None
-        folds = self.split.inner_folds[rows]
-        has_event = (self.targets.states[rows][:, chains] > 0).any(axis=1)
-        counts = np.bincount(folds[has_event & (folds != NO_FOLD)], minlength=1)
-        # The fold with the median number of event steps is representative, and the largest stays in training.
-        fold = int(counts.argsort(kind="stable")[(len(counts) - 1) // 2])
-        return fold if counts[fold] >= MIN_SEARCH_STEPS else None
+    def _search_fold(self, rows: np.ndarray, chains: np.ndarray) -> int | None:  # noqa: ARG002
+        """Choose one inner fold on which to compare penalties, or return None to use all folds."""
+        return None
 
     def _penalty_loss(self, rows: np.ndarray, chains: np.ndarray, search_fold: int | None) -> heads.Loss:
         """Return a loss function that maps out-of-fold scores for ``rows`` to calibrated cross-entropy."""
@@ -214,18 +205,8 @@ class SplitModel:
                 scores[positions] = self._heads[key][fold].scores(inputs).reshape(-1, *self.targets.shape)
 
     def finish(self) -> None:
-        """Align the newest heads' scores with the samples that they predict, and free the inner-fold models."""
-        rows = self.scored_rows
-        # Votes stay within a run of consecutive samples of one video and fold.
-        keys = np.stack([rows - np.arange(len(rows)), self.targets.videos[rows], self.split.inner_folds[rows]])
-        runs = np.diff(keys, prepend=keys[:, :1]).any(axis=0).cumsum()
-        first = np.searchsorted(runs, runs)
-        last = np.searchsorted(runs, runs, side="right") - 1
-
+        """Keep the scores of the newest heads, and free the inner-fold models."""
         for key, scores in self._scores.items():
-            # Shifting one offset at a time avoids a second copy of all scores.
-            for index, offset in enumerate(self.targets.offsets):
-                scores[:, index] = scores[np.clip(np.arange(len(rows)) - offset, first, last), index]
             self._votes[key] = scores
             self._heads[key] = {NO_FOLD: self._heads[key][NO_FOLD]}
         self._scores = {}
@@ -247,23 +228,6 @@ class SplitModel:
     def logits(self, rows: np.ndarray, fusion: FusionWeights[HeadKey]) -> np.ndarray:
         """Return the fused logits (len(rows), G, S) for a subset of ``scored_rows``."""
         return fusion.logits(self._votes, np.searchsorted(self.scored_rows, rows))
-
-    def predict_votes(self, rows: np.ndarray, fusion: FusionWeights[HeadKey], source: FeatureSource) -> np.ndarray:
-        """Compute the fused votes (len(rows), O, G, S) on consecutive held-out samples of one video.
-
-        Only the heads in ``fusion`` are run. Summing the votes over O gives the logits.
-        """
-        offsets = np.array(self.targets.offsets)
-        voters = np.clip(np.arange(len(rows))[:, None] - offsets, 0, len(rows) - 1)
-        votes = np.full((len(rows), *self.targets.shape), fusion.bias / len(self.targets.offsets))
-        for key, weights in fusion.weights.items():
-            parts = []
-            for block in heads.blocks(rows):
-                inputs = self._inputs(key, source.features(key.feature.name, self.targets.ids, block))
-                parts.append(self._heads[key][NO_FOLD].scores(inputs))
-            scores = np.concatenate(parts).reshape(votes.shape)
-            votes = votes + weights[:, None, None] * scores[voters, np.arange(len(offsets))]
-        return votes
 
     def tensors(self, fusion: FusionWeights[HeadKey]) -> dict[str, torch.Tensor]:
         """Return the tensors of ``FusedHeads``. Linear heads with the same input are merged into one layer."""
@@ -287,19 +251,21 @@ class SplitModel:
         return {name: tensor.float() if tensor.is_floating_point() else tensor for name, tensor in tensors.items()}
 
 
+Model = TypeVar("Model", bound=SplitModel)
+
+
 def cross_validate(
-    targets: Targets, splits: Sequence[Split], source: FeatureSource, score_held_out: bool = True
-) -> dict[Split, SplitModel]:
+    targets: Targets, splits: Sequence[Split], source: FeatureSource, model_type: type[Model]
+) -> dict[Split, Model]:
     """Fit the heads of each split. To limit memory use, features are loaded and processed one at a time.
 
     Args:
         targets: The labels of all samples.
         splits: The splits to fit.
         source: The features of all samples.
-        score_held_out: Whether every head scores the held-out samples. Recordings have too many of those, so they call
-            ``SplitModel.predict_votes`` once the heads have been selected.
+        model_type: The class that holds the heads of a split.
     """
-    models = {split: SplitModel(targets, split, score_held_out) for split in splits}
+    models = {split: model_type(targets, split) for split in splits}
     train_rows = np.flatnonzero(np.any([split.head_weights for split in splits], axis=0))
     other_rows = np.setdiff1d(np.concatenate([model.scored_rows for model in models.values()]), train_rows)
 

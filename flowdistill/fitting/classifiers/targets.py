@@ -1,13 +1,12 @@
-"""Represent the samples, labels and splits of ``fit`` in a form that is common to clips and recordings.
+"""Represent the samples, labels and splits that the heads of ``fit`` are trained on.
 
-A sample is a clip, or a step of a recording. Its label is one of S states in each of G independent chains:
+The label of a sample is one of S states in each of G independent chains:
 
 - one label per clip: one chain, whose states are the classes;
-- several labels per clip: a chain per class, with the states absent and present;
-- recordings: the chains and states of ``models.hmm``.
+- several labels per clip: a chain per class, with the states absent and present.
 
-A head predicts the states of a sample and of its neighbors, at O temporal offsets in total. These predictions are
-called votes, and have shape (O, G, S). Clips have no neighbors, so their only offset is 0.
+The predictions of a head are called votes, and have shape (O, G, S). A clip votes only on itself, so O is 1. Samples
+that form a sequence can also vote on their neighbors, at O temporal offsets in total.
 """
 
 from dataclasses import dataclass
@@ -32,8 +31,6 @@ class Targets:
         groups: The group of each sample, of shape (N,).
         states: The integer state (N, G) of each chain, which is in ``range(num_states)`` or is ``UNKNOWN``.
         num_states: The number of states per chain, S.
-        offsets: The relative positions of the samples that each sample votes on, within one video. They include 0.
-        phases: The number of consecutive states that each class has, except for class 0, which has only state 0.
     """
 
     ids: list[str]
@@ -41,8 +38,6 @@ class Targets:
     groups: np.ndarray
     states: np.ndarray
     num_states: int
-    offsets: tuple[int, ...] = (0,)
-    phases: int = 1
 
     @cached_property
     def is_labeled(self) -> np.ndarray:
@@ -54,16 +49,18 @@ class Targets:
         """The shape (O, G, S) of a sample's scores."""
         return len(self.offsets), self.states.shape[1], self.num_states
 
+    @property
+    def offsets(self) -> tuple[int, ...]:
+        """The relative positions of the samples that each sample votes on. They include 0."""
+        return (0,)
+
     def classes_of(self, states: np.ndarray) -> np.ndarray:
         """Map states to the classes within their chain. ``UNKNOWN`` stays as it is."""
-        return np.where(states == UNKNOWN, UNKNOWN, (states + self.phases - 1) // self.phases)
+        return states
 
-    def neighbor_states(self, rows: np.ndarray, is_visible: np.ndarray) -> np.ndarray:
+    def voted_states(self, rows: np.ndarray, is_visible: np.ndarray) -> np.ndarray:
         """Return the states (len(rows), O, G) that ``rows`` vote on. States outside ``is_visible`` are unknown."""
-        shifted = rows[:, None] + np.array(self.offsets)
-        neighbors = shifted.clip(0, len(self.states) - 1)
-        is_known = (neighbors == shifted) & is_visible[neighbors] & (self.videos[neighbors] == self.videos[rows, None])
-        return np.where(is_known[..., None], self.states[neighbors], UNKNOWN)
+        return np.where(is_visible[rows, None, None], self.states[rows, None], UNKNOWN)
 
 
 @dataclass(frozen=True, eq=False)

@@ -1,9 +1,8 @@
 """Compute the frozen features that a ``FeatureRequest`` describes, and write them to the store."""
 
 import logging
-from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, contextmanager
 from functools import partial
 from pathlib import Path
 from typing import NamedTuple
@@ -14,8 +13,8 @@ import simplejpeg
 
 from flowdistill.encoders.base import Encoders, encoder_record, limited_threads
 from flowdistill.encoders.rows import Arrays, RowWriter
-from flowdistill.encoders.store import content_digest, feature_attributes, stored_features
-from flowdistill.frames.sliding_windows import Timing, VideoReader, read_windows
+from flowdistill.encoders.store import feature_attributes, stored_features
+from flowdistill.frames.sliding_windows import Timing
 from flowdistill.frames.views import View, resize, sample_views, tone_curve
 from flowdistill.runs.layout import RunLayout
 from flowdistill.runs.spec import EncoderOptions, EncoderRecord, FeatureRequest, Footage
@@ -23,7 +22,6 @@ from pipeline_lib.config.base import Section
 from pipeline_lib.config.job_specs import FramesSpec
 from pipeline_lib.utils.device import choose_device
 from pipeline_lib.utils.errors import UserError
-from pipeline_lib.utils.storage import StorageError, as_path
 from pipeline_lib.video.decode import DecodingError
 from pipeline_lib.video.extract_frames import extract_video
 from pipeline_lib.video.in_memory import JpegVideo
@@ -38,17 +36,13 @@ _DEFAULT_FPS = 25.0
 
 
 class Resources(Section):
-    """Where and how features are computed. These settings are not part of the cache key."""
+    """Where and how features are computed. The folder and the threads are not part of the cache key."""
 
     run: Path
-    backbone: str | None = None
-    """Where to load the backbone from. Its files are checked against the request."""
+    encoder_options: EncoderOptions
+    """The settings of the encoders. They are checked against the request, as are the files of the backbone."""
     num_threads: int = 1
     decoder_threads: int = 1
-
-
-class _UndecodableError(Exception):
-    """A recording cannot be decoded. Unlike an encoder error, this only rejects the video, and the fit continues."""
 
 
 class _Clip(NamedTuple):
@@ -102,19 +96,25 @@ def _decode_clip(request: FeatureRequest, views: Mapping[str, View]) -> _Clip | 
     return _Clip(sample_views(video, video.fps, views), timing, _preview(video))
 
 
-@contextmanager
-def _decoding(footage: Footage) -> Iterator[None]:
-    """Convert a ``UserError`` in this block to an ``_UndecodableError``. Storage errors propagate unchanged."""
-    try:
-        yield
-    except StorageError:
-        raise
-    except UserError as error:
-        raise _UndecodableError(str(error).removeprefix(f"{as_path(footage.file)}: ").removesuffix(".")) from error
-
-
 class Embedder:
-    """Extracts features. Encoders are built on first use and reused for later requests."""
+    """Extracts the features of clips. Encoders are built on first use and reused for later requests."""
+
+    unit = "clips"
+    """The unit in which work is measured."""
+    min_work_per_process = 20
+    """The minimum amount of video per worker. Starting a worker takes about as long as processing this much."""
+    gpu_batch_size = 16
+    """The number of videos that ``embed`` receives at once on a GPU."""
+
+    @staticmethod
+    def work(footage: Footage) -> int:  # noqa: ARG004
+        """Return the size of a video in ``unit``."""
+        return 1
+
+    @staticmethod
+    def finished_work(layout: RunLayout, request: FeatureRequest) -> int:  # noqa: ARG004
+        """Return how much of an unfinished video is in the store."""
+        return 0
 
     def __init__(self, resources: Resources) -> None:
         self.device = choose_device("auto")
@@ -123,17 +123,17 @@ class Embedder:
         self._encoders = Encoders([], EncoderOptions(), self.device)
 
     def embed(self, requests: Sequence[FeatureRequest], on_step: Callable[[], None] = lambda: None) -> dict[str, str]:
-        """Compute and store features. An unfinished recording resumes after its last stored block.
+        """Compute and store features.
 
         Args:
-            requests: Requests for any number of clips, or for one recording.
-            on_step: Called after each window of a recording.
+            requests: The requests for up to ``gpu_batch_size`` videos.
+            on_step: Called whenever a part of a long video is done.
 
         Returns:
             The reason why each undecodable video was rejected, by ``Footage.key``.
 
         Raises:
-            UserError: If an encoder fails, or if an encoder or a recording no longer matches its request.
+            UserError: If an encoder fails, or if an encoder or a video no longer matches its request.
         """
         requests = [request for request in requests if not stored_features(self._layout, request).is_complete]
         if not requests:
@@ -143,18 +143,11 @@ class Embedder:
                 self._build(request.encoder)
 
         with limited_threads(self._resources.num_threads):
-            if requests[0].encoder.window is None:
-                return self._embed_clips(requests)
-            try:
-                self._embed_recording(requests, on_step)
-            except _UndecodableError as error:
-                return {request.footage.key: str(error) for request in requests}
-        return {}
+            return self._embed(requests, on_step)
 
     def _build(self, record: EncoderRecord) -> None:
         """Build an encoder, and check that its files have not been edited since ``record`` was created."""
-        int8 = record.identity.get("int8") is not False
-        options = EncoderOptions(backbone=self._resources.backbone, int8=int8, window=record.window)
+        options = self._resources.encoder_options
         self._encoders.add(record.name, options)
         if encoder_record(record.name, options, record.frame_format, record.on_decode_error) != record:
             raise UserError(
@@ -165,7 +158,7 @@ class Embedder:
     def _writer(self, request: FeatureRequest) -> RowWriter:
         return RowWriter(self._layout.video_features(request.key))
 
-    def _embed_clips(self, requests: Sequence[FeatureRequest]) -> dict[str, str]:
+    def _embed(self, requests: Sequence[FeatureRequest], on_step: Callable[[], None]) -> dict[str, str]:  # noqa: ARG002
         """Decode clips in parallel and encode them as one batch. Each file also gets the images for the report."""
         encoders = self._encoders
         views = encoders.views_of(request.encoder.name for request in requests)
@@ -189,43 +182,3 @@ class Embedder:
             writer.append({spec.name: features[key][spec.name] for spec in specs})
             writer.finish(feature_attributes(specs, clips[key].timing) | images)
         return {key: str(error) for key, error in decoded.items() if key not in clips}
-
-    def _check_content(self, requests: Sequence[FeatureRequest]) -> None:
-        """Make sure that the features of a replaced file are never stored under the key of the original."""
-        footage = requests[0].footage
-        if content_digest(footage.file) != footage.content:
-            for request in requests:
-                stored_features(self._layout, request).delete()
-            raise UserError(f"{footage.file} changed while `fit` was running. Run it again once the file is complete.")
-
-    def _embed_recording(self, requests: Sequence[FeatureRequest], on_step: Callable[[], None]) -> None:
-        """Encode the sliding windows of a recording with all requested encoders, so that it is decoded only once."""
-        encoders = self._encoders
-        footage = requests[0].footage
-        sampling = requests[0].encoder
-        views = encoders.views_of(request.encoder.name for request in requests)
-        writers = [self._writer(request) for request in requests]
-        first = min(writer.num_rows for writer in writers)
-
-        self._check_content(requests)
-        with _decoding(footage):
-            video = VideoReader(as_path(footage.file), self._resources.decoder_threads)
-
-        def read() -> Generator[Arrays, None, None]:
-            assert sampling.window is not None
-            with _decoding(footage):
-                yield from read_windows(video, sampling.frame_format, sampling.window, views, first)
-
-        with closing(read()) as windows:
-            for step, features in enumerate(encoders.encode_windows(windows), first):
-                for request, writer in zip(requests, writers, strict=True):
-                    if step == writer.num_rows:
-                        specs = encoders.features[request.encoder.name]
-                        writer.append({spec.name: features[spec.name] for spec in specs})
-                on_step()
-        if video.problem:
-            logger.warning(f"{video.path}: {video.problem}. Only the frames that decode are used.")
-
-        self._check_content(requests)
-        for request, writer in zip(requests, writers, strict=True):
-            writer.finish(feature_attributes(encoders.features[request.encoder.name], video.timing))

@@ -6,7 +6,7 @@ Both call ``Embedder.embed`` on the same requests, so the choice affects only th
 import math
 import time
 from collections import defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import BrokenExecutor
 from contextlib import closing
 from functools import cache, partial
@@ -14,10 +14,8 @@ from functools import cache, partial
 import psutil
 
 from flowdistill.encoders.backbones import backbone_plugins
-from flowdistill.encoders.rows import RowWriter
 from flowdistill.encoders.store import stored_features
 from flowdistill.fitting.features.embed import Embedder, Resources
-from flowdistill.frames.views import STEPS_PER_WINDOW
 from flowdistill.inference.encoder_plugins import encoder_sources, load_encoder_plugins
 from flowdistill.runs.spec import FeatureRequest, FitSpec
 from pipeline_lib.artifacts.checksums import CorruptFileError
@@ -29,9 +27,6 @@ from pipeline_lib.utils.process_pool import map_unordered
 
 EXCLUDE_FROM_FINGERPRINT = True
 
-MIN_WORK_PER_PROCESS = {"clips": 20, "seconds": 60}
-"""The minimum amount of video per worker. Starting a worker takes about as long as processing this much."""
-_GPU_BATCH_SIZE = 16
 _BYTES_PER_WORKER = 1 << 30
 _MAX_THREADS = 4
 _POLL_SECONDS = 0.5
@@ -53,38 +48,30 @@ def missing_batches(spec: FitSpec) -> list[Batch]:
             except CorruptFileError:
                 rows.delete()
             batches[footage.key][request.key] = request
-
-    # Starting with the longest videos keeps all workers busy until the end.
-    return sorted((list(batch.values()) for batch in batches.values()), key=_work, reverse=True)
-
-
-def _work(batch: Batch) -> int:
-    """Return the size of a batch in progress bar units: 1 for a clip, or the duration of a recording in seconds."""
-    return max(1, round(batch[0].footage.seconds)) if batch[0].encoder.window else 1
+    return [list(batch.values()) for batch in batches.values()]
 
 
 class _Tracker:
     """Drives the progress bar. It reads partial progress from the store, not from the workers."""
 
-    def __init__(self, spec: FitSpec, batches: Sequence[Batch]) -> None:
-        self._spec = spec
-        self._pending = {batch[0].key: batch for batch in batches}
+    def __init__(self, spec: FitSpec, batches: Sequence[Batch], embedder_type: type[Embedder]) -> None:
+        self._finished_part = partial(embedder_type.finished_work, spec.layout)
+        self._work = embedder_type.work
+        self._pending = {batch[0].key: batch[0] for batch in batches}
         self._finished_work = 0
         self._refreshed = -math.inf
-        total = sum(map(_work, batches))
-        self.bar = Progress("Extracting features", total, "seconds" if spec.window else "clips", self._done())
+        total = sum(self._work(batch[0].footage) for batch in batches)
+        self.bar = Progress("Extracting features", total, embedder_type.unit, self._done())
 
     def _done(self) -> int:
         done = self._finished_work
-        if self._spec.window:
-            for batch in self._pending.values():
-                num_steps = RowWriter(stored_features(self._spec.layout, batch[0]).path).num_rows
-                done += min(_work(batch), int(num_steps * self._spec.window / STEPS_PER_WINDOW))
+        for request in self._pending.values():
+            done += min(self._work(request.footage), self._finished_part(request))
         return done
 
     def finish(self, batch: Batch) -> None:
         """Count a batch as done."""
-        self._finished_work += _work(self._pending.pop(batch[0].key))
+        self._finished_work += self._work(self._pending.pop(batch[0].key).footage)
         self.refresh()
 
     def refresh(self) -> None:
@@ -97,11 +84,9 @@ class _Tracker:
             self.bar.advance(advance)
 
 
-def _run_here(resources: Resources, batches: Sequence[Batch], tracker: _Tracker) -> dict[str, str]:
+def _run_here(embedder: Embedder, batches: Sequence[Batch], tracker: _Tracker) -> dict[str, str]:
     """Compute batches in this process, and return the reasons for rejections by ``Footage.key``."""
-    embedder = Embedder(resources)
-    are_clips = batches[0][0].encoder.window is None
-    group_size = _GPU_BATCH_SIZE if are_clips and embedder.device.type == "cuda" else 1
+    group_size = embedder.gpu_batch_size if embedder.device.type == "cuda" else 1
 
     rejected: dict[str, str] = {}
     for first in range(0, len(batches), group_size):
@@ -114,21 +99,21 @@ def _run_here(resources: Resources, batches: Sequence[Batch], tracker: _Tracker)
 
 
 @cache
-def _worker_embedder(resources: Resources, plugins: tuple[str, ...]) -> Embedder:
+def _worker_embedder(embedder_type: type[Embedder], resources: Resources, plugins: tuple[str, ...]) -> Embedder:
     load_encoder_plugins(plugins)
-    return Embedder(resources)
+    return embedder_type(resources)
 
 
-def _run_in_worker(resources: Resources, plugins: tuple[str, ...], batch: Batch) -> dict[str, str]:
+def _run_in_worker(get_embedder: Callable[[], Embedder], batch: Batch) -> dict[str, str]:
     with hidden_progress():
-        return _worker_embedder(resources, plugins).embed(batch)
+        return get_embedder().embed(batch)
 
 
 def _run_in_pool(
-    resources: Resources, plugins: tuple[str, ...], batches: Sequence[Batch], num_workers: int, tracker: _Tracker
+    get_embedder: Callable[[], Embedder], batches: Sequence[Batch], num_workers: int, tracker: _Tracker
 ) -> dict[str, str]:
     """Compute batches in worker processes, each of which builds the encoders once."""
-    function = partial(_run_in_worker, resources, plugins)
+    function = partial(_run_in_worker, get_embedder)
     rejected: dict[str, str] = {}
     try:
         with closing(map_unordered(function, batches, num_workers, tracker.refresh)) as results:
@@ -155,12 +140,13 @@ def _check_rejections(spec: FitSpec, rejected: Mapping[str, str]) -> None:
         )
 
 
-def extract_features(spec: FitSpec, num_cores: int) -> dict[str, str]:
+def extract_features(spec: FitSpec, num_cores: int, embedder_type: type[Embedder] = Embedder) -> dict[str, str]:
     """Extract the features of a run that are not cached yet. Finished videos are kept if the call is interrupted.
 
     Args:
         spec: The videos and the encoders.
         num_cores: The number of CPU cores to use.
+        embedder_type: The class that computes the features.
 
     Returns:
         The reason why each undecodable video was rejected, by its id.
@@ -172,29 +158,32 @@ def extract_features(spec: FitSpec, num_cores: int) -> dict[str, str]:
     if not batches:
         return {}
 
-    unit = "seconds" if spec.window else "clips"
-    work = sum(map(_work, batches))
+    # Starting with the longest videos keeps all workers busy until the end.
+    batches.sort(key=lambda batch: embedder_type.work(batch[0].footage), reverse=True)
+    work = sum(embedder_type.work(batch[0].footage) for batch in batches)
+    work_limit = work // embedder_type.min_work_per_process
 
     # The number of threads can affect rounding, so it must not depend on how much work is left. Each worker holds its
     # own copy of a backbone, which makes fewer workers with several threads the better choice on a large machine.
     num_threads = min(_MAX_THREADS, max(1, num_cores // _MAX_THREADS)) if spec.backbone else 1
     memory_limit = psutil.virtual_memory().available // (_BYTES_PER_WORKER * (2 if spec.backbone else 1))
-    num_workers = max(1, min(num_cores // num_threads, len(batches), work // MIN_WORK_PER_PROCESS[unit], memory_limit))
+    num_workers = max(1, min(num_cores // num_threads, len(batches), work_limit, memory_limit))
     if choose_device("auto").type == "cuda":
         num_workers = 1
     decoder_threads = min(_MAX_THREADS, num_cores // num_workers)
     resources = Resources(
-        run=spec.run, backbone=spec.backbone, num_threads=num_threads, decoder_threads=decoder_threads
+        run=spec.run, encoder_options=spec.encoder_options, num_threads=num_threads, decoder_threads=decoder_threads
     )
 
-    tracker = _Tracker(spec, batches)
+    tracker = _Tracker(spec, batches, embedder_type)
     with tracker.bar:
         tracker.refresh()
         if num_workers == 1:
-            reasons = _run_here(resources, batches, tracker)
+            reasons = _run_here(embedder_type(resources), batches, tracker)
         else:
             plugins = (*encoder_sources(spec.encoders), *plugin_sources(*backbone_plugins(spec.backbone)))
-            reasons = _run_in_pool(resources, plugins, batches, num_workers, tracker)
+            get_embedder = partial(_worker_embedder, embedder_type, resources, plugins)  # type: ignore[arg-type]
+            reasons = _run_in_pool(get_embedder, batches, num_workers, tracker)
 
     rejected = {id: reasons[footage.key] for id, footage in spec.footage.items() if footage.key in reasons}
     _check_rejections(spec, rejected)

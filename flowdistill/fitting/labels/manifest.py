@@ -1,33 +1,27 @@
 """Check, group and split the videos of a fit, and store the result for its later steps.
 
 The checks and the table are those of the workflow's manifest, so ``flowdistill data check`` reads both. This manifest
-also holds the events of recordings, and has no shards.
+has no shards.
 """
 
 from collections.abc import Mapping
-from dataclasses import asdict, replace
+from dataclasses import asdict
 from functools import partial
 from pathlib import Path
 
-from pydantic import TypeAdapter
-
 from flowdistill.fitting.labels.reading import DATASET_NAME, Labels
-from flowdistill.fitting.labels.recording import Recording
-from flowdistill.runs.layout import RECORDINGS, VIDEO_LIST
-from pipeline_lib.artifacts.atomic import write_bytes
+from flowdistill.runs.layout import VIDEO_LIST
 from pipeline_lib.artifacts.checksums import write_checked_json
-from pipeline_lib.artifacts.layout import MANIFEST, SUMMARY
-from pipeline_lib.artifacts.tables import read_table
+from pipeline_lib.artifacts.layout import SUMMARY
 from pipeline_lib.config.data import FrameFormat
-from pipeline_lib.datasets.matching import filter_identity, video_id
-from pipeline_lib.datasets.schema import ACCEPTED, TEST, Finding, ListedVideo
+from pipeline_lib.datasets.matching import filter_identity
+from pipeline_lib.datasets.schema import TEST, Finding, ListedVideo
 from pipeline_lib.manifest import steps
 from pipeline_lib.manifest.build import check_videos, write_rows
 from pipeline_lib.manifest.findings import SplitOrigin
 from pipeline_lib.video.content import write_shard_list
 from pipeline_lib.video.probe import Probe
 
-_RECORDINGS_JSON = TypeAdapter(dict[str, Recording])
 # The description of the labels reports these already.
 _DESCRIBED_CHECKS = ("annotations", "ignored_columns")
 
@@ -51,10 +45,8 @@ def _assign_folds(
     usable = [video for video in videos if video.id not in unusable]
     if pool and any(given[video.id] == "validation" for video in usable):
         origin = origin._replace(summary=f"The split is as listed. {origin.summary}")
-    if labels.recordings and len({video.source for video in usable if video.id in pool}) == 1:
-        origin = origin._replace(
-            doubt="A single group is split by time, which says nothing about other subjects or days."
-        )
+    if len({video.source for video in usable if video.id in pool}) == 1:
+        origin = origin._replace(doubt=labels.single_group_doubt or origin.doubt)
 
     def all_subsets(video: ListedVideo) -> tuple[str, ...]:
         subset = given[video.id]
@@ -89,9 +81,6 @@ def build_manifest(labels: Labels, num_folds: int, folder: Path, probe_cache: Pa
 
     entries = [steps.shard_entry(video, checked.probes[video.path], dataset) for video in checked.accepted]
     write_shard_list(folder / VIDEO_LIST, DATASET_NAME, "all", entries)
-    if labels.recordings:
-        recordings = {video_id(recording.name): recording for recording in labels.recordings}
-        write_bytes(folder / RECORDINGS, _RECORDINGS_JSON.dump_json(recordings))
 
     # `fit` detects multi-label data itself, and has neither a frame format nor replacements to give advice about.
     findings = [
@@ -108,13 +97,3 @@ def build_manifest(labels: Labels, num_folds: int, folder: Path, probe_cache: Pa
         "findings": list(map(asdict, findings)),
     }
     write_checked_json(folder / SUMMARY, summary)
-
-
-def listed_recordings(folder: Path) -> dict[str, Recording]:
-    """Read the usable recordings of a manifest by id, with the groups that the data checks have assigned."""
-    stored = _RECORDINGS_JSON.validate_json((folder / RECORDINGS).read_bytes())
-    recordings = {}
-    for row in read_table(folder / MANIFEST, ["id", "status", "group"]).to_pylist():
-        if row["status"] == ACCEPTED:
-            recordings[row["id"]] = replace(stored[row["id"]], group=row["group"] or row["id"])
-    return recordings

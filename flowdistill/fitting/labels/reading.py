@@ -1,63 +1,86 @@
-"""Read a folder of classes or a table as clips or recordings, and match them with their files (docs/labels.md)."""
+"""Read a folder of classes or a table as clips, and match them with their files (docs/labels.md)."""
 
 import os
-import statistics
+from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import Any, ClassVar
 
-from flowdistill.fitting.labels.event_table import missing_video, read_recordings
-from flowdistill.fitting.labels.recording import Recording
+from flowdistill.encoders.store import clip_footage
 from flowdistill.runs.options import FitOptions, read_options
+from flowdistill.runs.spec import EncoderOptions, FitSpec, Footage
 from pipeline_lib.config.data import DatasetConfig
 from pipeline_lib.config.errors import parsed
-from pipeline_lib.datasets.annotation_files import all_sources, raise_bad_rows, read_listing
+from pipeline_lib.datasets.annotation_files import raise_bad_rows, read_listing
 from pipeline_lib.datasets.class_map import ClassMap
 from pipeline_lib.datasets.label_tables import LabelTable, refuse_project_file
-from pipeline_lib.datasets.matching import FileIndex, apply_filter, files_below, split_suffix, video_id
-from pipeline_lib.datasets.reserved_labels import BACKGROUND
-from pipeline_lib.datasets.schema import TEST, LabelNotes, ListedVideo, Listing
+from pipeline_lib.datasets.matching import FileIndex, apply_filter, files_below, split_suffix
+from pipeline_lib.datasets.schema import TEST, UNLABELED, LabelNotes, ListedVideo, Listing
 from pipeline_lib.datasets.table_paths import TableIndex, file_index, table_folders
 from pipeline_lib.manifest import steps
 from pipeline_lib.utils.errors import TooFewLabels, UserError, first_few
 from pipeline_lib.utils.storage import as_path, is_remote
+from pipeline_lib.video.content import read_shard_list
 
 DATASET_NAME = "videos"
 """The name of a run's dataset in the manifest and in messages."""
-# The duration that a point event counts as when the window is chosen.
-_POINT_SECONDS = 1.0
 
 
 @dataclass(frozen=True)
 class Labels:
-    """The labels of a fit.
+    """The labeled clips of a fit. A subclass can describe and check labels of another kind.
 
     Attributes:
         dataset: Where the labels and videos are, and the settings of the data checks.
         listing: What the folder or the table says, with notes on how it was read.
         index: The files in the folders of videos.
-        videos: The clips or recordings, sorted by id. Each has its file, and the one subset that the user gave it.
-        recordings: The recordings with their events. Empty for clips.
-        window: The seconds of a recording that the model sees at once, or None for clips.
+        videos: The videos, sorted by id. Each has its file, and the one subset that the user gave it.
     """
+
+    noun: ClassVar[str] = "clip"
+    """What messages call one of the videos."""
+    short_side: ClassVar[int] = 360
+    """The default size to which frames are scaled down, in pixels."""
+    single_group_doubt: ClassVar[str] = ""
+    """Replaces the warning about the split if all training videos form one group."""
 
     dataset: DatasetConfig
     listing: Listing
     index: FileIndex
     videos: list[ListedVideo]
-    recordings: Sequence[Recording] = ()
-    window: float | None = None
 
     @property
     def classes(self) -> list[str]:
-        """The sorted class names. For recordings, they include ``BACKGROUND``."""
+        """The sorted class names."""
         return sorted({label for video in self.videos for label in video.labels})
+
+    @property
+    def encoder_options(self) -> EncoderOptions:
+        """The default settings of the encoders."""
+        return EncoderOptions(backbone="xclip")
 
     @property
     def has_held_out_set(self) -> bool:
         """Whether the user has given a validation or a test set."""
         return any(video.subsets[0] in ("validation", TEST) for video in self.videos)
+
+    def footage(self, spec: FitSpec) -> dict[str, Footage]:
+        """Identify each usable video in the manifest of ``spec`` by its content."""
+        return {entry["id"]: clip_footage(entry) for entry in read_shard_list(spec.video_list)}
+
+    def class_sizes(self) -> list[str]:
+        """Describe how much data each class has."""
+        counts = Counter(label for video in self.videos for label in video.labels)
+        return [f"{label} ({counts[label]})" for label in self.classes]
+
+    def details(self) -> dict[str, str]:
+        """Return further lines for the summary of the labels, by their title."""
+        for video in self.videos:
+            if len(video.labels) != 1 and UNLABELED not in video.subsets:
+                classes = " and ".join(video.labels) or "none of the classes"
+                return {"Multi-label": f"because {video.names[0]} has {classes}"}
+        return {}
 
 
 def _dataset(options: FitOptions, **source: Any) -> DatasetConfig:
@@ -84,7 +107,15 @@ def _video_folders(table: Path, paths: Sequence[str]) -> list[str]:
     return list(map(str, [table.parent, *outside] if needs_own_folder else outside))
 
 
-def _matched_videos(listing: Listing, index: FileIndex, dataset: DatasetConfig) -> list[ListedVideo]:
+def missing_video(path: str, index: FileIndex) -> str:
+    """Explain that a path in a table leads to no video."""
+    return (
+        f"there is no video {path} in {', '.join(index.roots)}. Correct its path or remove its rows. If all videos are "
+        "in another folder, pass --videos FOLDER."
+    )
+
+
+def matched_videos(listing: Listing, index: FileIndex, dataset: DatasetConfig) -> list[ListedVideo]:
     """Filter and sort the listed videos, and find their files. Raise ``UserError`` if any is missing."""
     videos = steps.clean_listing(DATASET_NAME, listing, num_splits=1)
     videos = sorted(apply_filter(videos, dataset.filter), key=lambda video: video.id)
@@ -99,58 +130,27 @@ def _matched_videos(listing: Listing, index: FileIndex, dataset: DatasetConfig) 
 def _read_clips(dataset: DatasetConfig, index: FileIndex) -> Labels:
     """Read clips with the importers of the workflow, so that they have the same labels as in ``distill``."""
     listing = read_listing(dataset)
-    return Labels(dataset, listing, index, _matched_videos(listing, index, dataset))
+    return Labels(dataset, listing, index, matched_videos(listing, index, dataset))
 
 
-def _default_window(recordings: Sequence[Recording]) -> float:
-    """Choose a window of 0.5, 1 or 2 s, whichever suits the median duration of the events."""
-    durations = [event.end - event.start for recording in recordings for event in recording.events]
-    typical = statistics.median(seconds or _POINT_SECONDS for seconds in durations)
-    return next((seconds for seconds in (0.5, 1.0) if typical < 1.5 * seconds), 2.0)
-
-
-def _read_recordings(
-    dataset: DatasetConfig, index: TableIndex, table: LabelTable, notes: LabelNotes, window: float | None
-) -> Labels:
-    """Read a table of events, and list each recording as one video with the classes of its events."""
-    if dataset.max_seconds is not None:
-        raise UserError("config.yaml: dataset.max_seconds could cut off the events of a recording. Remove the key.")
-    raise_bad_rows([f"{table.path}: {missing_video(name, index)}" for name in index.strays(table.paths())])
-    recordings = read_recordings(table, ClassMap(dataset.classes), index, notes)
-    if not any(recording.events for recording in recordings):
-        raise TooFewLabels(f"{table.path} has no events in its annotated time. Label a few events of each class.")
-
-    listed = []
-    for recording in recordings:
-        labels = tuple(sorted({BACKGROUND, *(event.label for event in recording.events)}))
-        id = video_id(recording.name)
-        listed.append(ListedVideo(id, labels, (recording.subset,), (recording.file,), group=recording.group))
-    listing = Listing(listed, all_sources(dataset), notes=notes)
-    videos = _matched_videos(listing, index, dataset)
-    return Labels(dataset, listing, index, videos, recordings, window or _default_window(recordings))
-
-
-def _read_table(path: Path, options: FitOptions) -> Labels:
-    notes = LabelNotes("events")
-    table = LabelTable(path, options.columns, notes, classes=ClassMap(options.classes))
+def open_table(options: FitOptions, notes: LabelNotes) -> LabelTable:
+    """Open the table of a fit, and find its columns."""
+    table = LabelTable(as_path(options.labels), options.columns, notes, classes=ClassMap(options.classes))
     if "path" not in table.columns:
         raise table.missing("path")
+    return table
+
+
+def table_dataset(table: LabelTable, options: FitOptions, **defaults: Any) -> tuple[DatasetConfig, TableIndex]:
+    """Describe a table as a dataset with further ``defaults``, and index the videos that its paths may lead to."""
     if options.videos and not as_path(options.videos).is_dir():
         raise UserError(f"{options.videos} is not a folder. Name the videos with --videos, or pass --reset videos.")
 
-    folders = [options.videos] if options.videos else _video_folders(path, table.paths())
-    source = {"format": "table", "annotations": {"train": str(path)}, "videos": folders}
+    folders = [options.videos] if options.videos else _video_folders(table.path, table.paths())
+    source = {"format": "table", "annotations": {"train": str(table.path)}, "videos": folders}
     source |= {"columns": options.columns, "classes": options.classes}
-    dataset = _dataset(options, **source)
-
-    index = TableIndex(dataset.videos, bases=table_folders(dataset))
-
-    # A list of whole clips may have columns for times, and leave them empty.
-    has_times = any(table.parse(lambda row: row.get("start") or row.get("end")))
-    if options.kind == "clips" or (options.kind is None and not has_times):
-        return _read_clips(dataset, index)
-    # Corrupt frames are found while the features are extracted, which saves decoding every recording twice.
-    return _read_recordings(_dataset(options, **source, probe="headers"), index, table, notes, options.window)
+    dataset = _dataset(options, **source, **defaults)
+    return dataset, TableIndex(dataset.videos, bases=table_folders(dataset))
 
 
 def _read_folder(folder: Path, options: FitOptions) -> Labels:
@@ -187,8 +187,19 @@ def _read_folder(folder: Path, options: FitOptions) -> Labels:
     return labels
 
 
+def lists_events(options: FitOptions) -> bool:
+    """Return whether the labels are a table of events. Unless ``options.kind`` says, that is a table with times."""
+    if options.kind == "clips" or not as_path(options.labels).exists() or as_path(options.labels).is_dir():
+        return False
+    if options.kind == "recordings":
+        return True
+    # A list of whole clips may have columns for times, and leave them empty.
+    table = open_table(options, LabelNotes("table"))
+    return any(table.parse(lambda row: row.get("start") or row.get("end")))
+
+
 def read_labels(options: FitOptions) -> Labels:
-    """Read the labels of a fit. A table describes recordings if it has times, unless ``options.kind`` says otherwise.
+    """Read the labels of a fit as clips.
 
     Raises:
         UserError: If the labels are malformed or have too few classes, or if a video that they name is missing.
@@ -196,9 +207,12 @@ def read_labels(options: FitOptions) -> Labels:
     path = as_path(options.labels)
     if not path.exists():
         raise UserError(f"{path} does not exist. Name your labels with `flowdistill fit LABELS -o RUN`.")
-    labels = _read_folder(path, options) if path.is_dir() else _read_table(path, options)
+    if path.is_dir():
+        labels = _read_folder(path, options)
+    else:
+        labels = _read_clips(*table_dataset(open_table(options, LabelNotes("table")), options))
 
-    if options.window and not labels.recordings:
+    if options.window:
         raise UserError("--window applies to recordings, but these videos are clips. Leave it out or --reset it.")
     if len(labels.classes) < 2:
         found = f"only one class ({labels.classes[0]})" if labels.classes else "no labels"

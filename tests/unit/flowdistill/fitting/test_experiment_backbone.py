@@ -57,7 +57,7 @@ def set_variances(path: Path, value: float) -> None:
 def test_a_frame_pair_network_gets_interleaved_clips_and_returns_its_pre_logits(tmp_path):
     path = save_student(tmp_path)
     student = load_model(path).model
-    backbone = FrozenExperiment(path, is_recording=False)
+    backbone = FrozenExperiment(path)
     levels = torch.randint(0, 256, (16, 2), dtype=torch.uint8)
     features = backbone.embed(levels[None, :, :, None, None].expand(1, 16, 2, 96, 128))["global"]
 
@@ -116,7 +116,7 @@ def test_published_weights_without_a_classifier_give_their_publishers_features(t
     theirs = torchvision.models.resnet18().eval()
     torch.save(theirs.state_dict(), "resnet.pth")
     import_checkpoint("timm/resnet18", Path("resnet.pth"), Layout(Path("output")).imported("timm/resnet18"))
-    backbone = FrozenExperiment(Path(pin_backbone("timm/resnet18")), is_recording=False)
+    backbone = FrozenExperiment(Path(pin_backbone("timm/resnet18")))
     frames = torch.randint(0, 256, (backbone.view.num_frames, 64, 64, 3), dtype=torch.uint8)
 
     theirs.fc = torch.nn.Identity()
@@ -176,20 +176,20 @@ def test_an_edit_to_the_network_of_an_experiment_changes_the_key_of_its_features
 def test_an_experiment_never_runs_in_int8(tmp_path):
     options = FitOptions(labels="clips", backbone=str(save_student(tmp_path)))
     spec = with_encoders(SPEC, options)
-    assert (sorted(spec.encoders), spec.int8) == (["appearance", "motion"], False)
+    assert (sorted(spec.encoders), spec.encoder_options.int8) == (["appearance", "motion"], False)
     with pytest.raises(UserError, match="int8"):
         with_encoders(SPEC, options.model_copy(update={"int8": True}))
 
 
-@pytest.mark.parametrize(("window", "fixed_length", "num_frames"), [(None, None, 24), (2.0, None, 16), (2.0, 24, 24)])
-def test_a_frame_network_returns_its_pooled_last_and_middle_layers(window, fixed_length, num_frames, monkeypatch):
-    meter = color_meter({"num_frames": 24})
-    meter.model.input = ClipInput(3, fixed_length)
+def test_a_frame_network_returns_its_pooled_last_and_middle_layers(monkeypatch):
+    num_frames = 24
+    meter = color_meter({"num_frames": num_frames})
+    meter.model.input = ClipInput(3, None)
     for stage in meter.model.stages.values():
         stage.register_forward_hook(lambda _, __, colors: colors + 1)
     monkeypatch.setattr("flowdistill.encoders.experiment.load_backbone", lambda _: (meter.model, meter.config))
-    encoder = AppearanceEncoder(EncoderOptions(backbone="meter.safetensors", window=window))
-    assert [view.zoom for view in encoder.views] == ([False] if window else [False, True])
+    encoder = AppearanceEncoder(EncoderOptions(backbone="meter.safetensors"))
+    assert [view.zoom for view in encoder.views] == [False, True]
     assert {(view.kind, view.num_frames, view.side) for view in encoder.views} == {("frames", num_frames, 32)}
 
     colors = torch.tensor([[255, 0, 51], [0, 204, 255], [51, 51, 0]], dtype=torch.uint8)
@@ -206,9 +206,7 @@ def test_pairs_are_distributed_round_robin_over_clips_of_equal_length(num_pairs,
     inputs = []
     meter.model.stages["grid8"].register_forward_pre_hook(lambda _, arguments: inputs.extend(arguments))
     monkeypatch.setattr("flowdistill.encoders.experiment.load_backbone", lambda _: (meter.model, meter.config))
-    FrozenExperiment(meter.path, is_recording=False).embed(
-        torch.arange(32).view(1, 16, 2, 1, 1).expand(-1, -1, -1, 6, 8)
-    )
+    FrozenExperiment(meter.path).embed(torch.arange(32).view(1, 16, 2, 1, 1).expand(-1, -1, -1, 6, 8))
 
     (clips,) = inputs
     assert clips.shape == (num_clips, 3, 2 * length, 32, 32)
@@ -244,11 +242,8 @@ def test_a_hub_model_folder_is_not_mistaken_for_an_experiment(tmp_path):
 
 
 @pytest.mark.slow
-def test_a_hub_backbone_gets_two_views_of_a_clip_and_one_auxiliary_view_of_a_recording(tmp_path):
+def test_a_hub_backbone_gets_two_views_of_a_clip(tmp_path):
     backbone = tiny_backbone("vit", tmp_path)
     clips = AppearanceEncoder(EncoderOptions(backbone=backbone, int8=False))
-    recordings = AppearanceEncoder(EncoderOptions(backbone=backbone, int8=False, window=2.0))
     assert [view.zoom for view in clips.views] == [False, True]
     assert [name for name, head in clips.outputs.items() if head.logistic and head.familiarity] == ["global"]
-    assert [(view.zoom, view.num_frames) for view in recordings.views] == [(False, 2)]
-    assert {name: head.auxiliary for name, head in recordings.outputs.items()} == {"global": True, "moving": True}

@@ -5,8 +5,8 @@ import torch
 from scipy.spatial.distance import cdist
 
 from flowdistill.encoders.fitted_model import Familiarity
-from flowdistill.encoders.scene import SceneEncoder
-from flowdistill.runs.spec import EncoderOptions, HeadOptions
+from flowdistill.fitting.classifiers.familiarity import fit_radius
+from flowdistill.runs.spec import HeadOptions
 
 
 def test_euclidean_familiarity_is_the_margin_to_the_nearest_reference_even_at_zero_distance():
@@ -16,8 +16,8 @@ def test_euclidean_familiarity_is_the_margin_to_the_nearest_reference_even_at_ze
     np.testing.assert_allclose(familiarity(features), 0.5 - cdist(features, references).min(axis=1), atol=0.01)
 
 
-def test_the_scene_layout_is_sensitive_to_camera_rotation_but_not_to_exposure():
-    encoder = SceneEncoder(EncoderOptions(window=2))
-    scene = (8 * torch.arange(32, dtype=torch.uint8)).view(1, 32, 1, 1).expand(1, 32, 32, 3)
-    layout, darker, turned = (encoder(view)["layout"] for view in (scene, scene // 2, scene.transpose(1, 2)))
-    assert layout.dist(darker) < encoder.outputs["layout"].tolerance < layout.dist(turned)
+def test_neither_one_group_nor_one_outlier_widens_the_familiar_radius():
+    features = np.append(np.arange(19) / 10, 50)[:, None]
+    for groups in (np.zeros(20), np.arange(20)):
+        assert fit_radius(features, groups, tolerance=0.3).threshold == -0.3
+    assert fit_radius(10 * features, np.arange(20), tolerance=0.3).threshold == -0.6

@@ -133,7 +133,7 @@ def test_the_saved_heads_equal_the_evaluated_ones(multi_label):
     source.specs["other.few"] = source.specs["other.few"].model_copy(update={"head": HeadOptions(random_features=True)})
     videos = labeled_videos(present)
     split = videos.split(np.arange(80), np.arange(80, 90), class_weights=False)
-    model = cross_validation.cross_validate(videos.targets, [split], source)[split]
+    model = cross_validation.cross_validate(videos.targets, [split], source, cross_validation.SplitModel)[split]
 
     assert any(key.kind == "logistic" for key in model.fusion(["appearance"]).weights) != multi_label
 
@@ -143,7 +143,7 @@ def test_the_saved_heads_equal_the_evaluated_ones(multi_label):
     saved = FusedHeads(config, model.tensors(model.fusion()))
     for row, expected in enumerate(predict_held_out(videos, model).probabilities, 80):
         sample = {name: source.features(name, [""] * 90)[row] for name in source.specs}
-        np.testing.assert_allclose(saved.classify(sample)["scores"], expected, atol=1e-4)
+        np.testing.assert_allclose(saved.classify(sample)["probabilities"], expected, atol=1e-4)
 
 
 def test_a_class_that_was_not_scored_is_not_trained_as_absent():
@@ -153,7 +153,7 @@ def test_a_class_that_was_not_scored_is_not_trained_as_absent():
     targets.states[:110, 1] = UNKNOWN
     split = videos.split(np.arange(150), np.arange(150, 200), class_weights=False)
     source = SyntheticFeatures(present, {"motion.plain": (10, 8)})
-    model = cross_validation.cross_validate(targets, [split], source)[split]
+    model = cross_validation.cross_validate(targets, [split], source, cross_validation.SplitModel)[split]
     assert np.abs(predict_held_out(videos, model).probabilities - present[150:]).mean() < 0.04
 
 

@@ -3,16 +3,13 @@
 import shutil
 from pathlib import Path
 
-import numpy as np
 import pandas as pd
 import pytest
 import yaml
-from small_fit import write_clips, write_video
+from small_fit import write_clips
 
 from flowdistill import DataWarning, UserError, fit
-from flowdistill.__main__ import main
 from flowdistill.fitting.arguments import merge_options
-from flowdistill.fitting.labels.manifest import listed_recordings
 from flowdistill.fitting.run_folder import open_run
 from flowdistill.runs.options import FitOptions, read_options, write_options
 from flowdistill.runs.spec import FitSpec
@@ -42,19 +39,6 @@ def configure(labels: str = "run", **options: object) -> FitSpec:
 def write_table(path: str = "labels.csv", prefix: str = "clips/") -> None:
     rows = [f"{prefix}{label}/{label}0{seed}x.mp4,{label}\n" for label in ("fall", "rise") for seed in range(2)]
     Path(path).write_text("".join(["path,label\n", *rows]))
-
-
-def files_below(folder: str) -> dict[Path, bytes | None]:
-    return {path: path.read_bytes() if path.is_file() else None for path in Path(folder).rglob("*")}
-
-
-def test_the_window_is_inferred_from_the_labels_unless_it_was_set_explicitly() -> None:
-    Path("events.csv").write_text("path,label,start,end\nclips/fall/fall00x.mp4,fall,0.1,0.4\n")
-    assert configure("events.csv").window == 0.5
-    assert configure(window=2).window == configure().window == 2
-    assert configure(reset="window").window == configure().window == 0.5
-    Path("events.csv").write_text("path,label,start,end\nclips/fall/fall00x.mp4,fall,0,0.8\n")
-    assert configure().window == 1
 
 
 def test_all_options_are_kept_when_the_labels_move() -> None:
@@ -164,25 +148,6 @@ def test_an_inapplicable_option_is_named_in_the_error(name: str, value: object) 
     assert read_options(Path("run")) is None
 
 
-def test_a_moved_run_keeps_the_column_types_of_its_dataframe() -> None:
-    for name, level in (("a", 50), ("empty", 150)):
-        write_video(Path(f"{name}.mp4"), np.full((150, 32, 32, 3), level, np.uint8))
-    starts = pd.to_timedelta([1.5, 6, None], unit="s")
-    labels = pd.DataFrame({"path": ["a.mp4", "a.mp4", "empty.mp4"], "label": [1, 2, None], "start": starts})
-    labels["end"] = starts + pd.Timedelta(seconds=2)
-    fit(labels, "run", dry_run=True)
-
-    with pytest.raises(UserError):
-        fit(labels.assign(path="missing.mp4"), "run")
-
-    moved = Path("run").rename("moved")
-    shutil.rmtree(moved / "cache")
-    fit(moved, dry_run=True)
-    assert len(list(moved.glob(".dataframe*"))) == 1
-    events = listed_recordings(open_run(moved).manifest)["a"].events
-    assert [event[:3] for event in events] == [("1", 1.5, 3.5), ("2", 6, 8)]
-
-
 def test_leakage_and_rejected_videos_are_reported_to_the_caller() -> None:
     videos = sorted(Path("clips").glob("*/*.mp4"))
     Path("clips/broken.mp4").write_text("no video")
@@ -201,18 +166,6 @@ def test_a_list_with_absolute_paths_can_be_moved_with_its_clips() -> None:
     fit("clips/list.csv", "clips/run", dry_run=True)
     Path("clips").rename("moved")
     assert len(open_run(fit("moved/run", dry_run=True).run).footage) == 4
-
-
-@pytest.mark.parametrize("name", ["codings/a.json", "codings/history/a.json", "edits.csv", "regions.csv"])
-def test_a_folder_with_work_from_review_is_left_untouched(name: str, capsys: pytest.CaptureFixture[str]) -> None:
-    configure("clips")
-    Path("run", name).parent.mkdir(parents=True, exist_ok=True)
-    Path("run", name).write_text("{}")
-    before = files_below("run")
-    for command in ("fit run", "fit clips -o run --force", "fit run --dry-run", "gc run --yes", "export run"):
-        assert main(command.split()) == 2
-        assert "bea3219f" in capsys.readouterr().err
-    assert files_below("run") == before
 
 
 def test_a_run_that_was_copied_without_its_videos_opens_from_its_cache() -> None:

@@ -6,20 +6,16 @@ from pathlib import Path
 
 import numpy as np
 import pandas as pd
-import psutil
 import pytest
 import simplejpeg
-import torch
 from small_fit import square_frames, write_clips, write_video
 from synthetic_features import motion_spec
 
 from flowdistill import FitResult, RunFeatures, fit, load_model
-from flowdistill.encoders.rows import BLOCK_ROWS, RowWriter
 from flowdistill.encoders.store import FeatureStore
 from flowdistill.fitting.evaluation import FitEvaluation, read_results
-from flowdistill.fitting.features import extract
 from flowdistill.fitting.features.embed import PREVIEW_FRAMES
-from flowdistill.fitting.features.extract import extract_features, missing_batches
+from flowdistill.fitting.features.extract import extract_features
 from flowdistill.fitting.report import (
     clips_report,
     evaluations,
@@ -30,10 +26,9 @@ from flowdistill.fitting.report import (
 )
 from flowdistill.fitting.run_folder import open_run, stale_export_warning
 from flowdistill.runs.held_out import write_predictions
-from flowdistill.runs.spec import FeatureRequest
+from flowdistill.runs.spec import EncoderOptions, FeatureRequest
 from pipeline_lib.artifacts.checksums import write_checked_json
 from pipeline_lib.artifacts.layout import SUMMARY
-from pipeline_lib.artifacts.progress import Progress
 from pipeline_lib.artifacts.provenance import artifact_digest, read_metadata
 from pipeline_lib.utils.errors import UserError
 
@@ -107,19 +102,20 @@ def test_the_evaluation_and_the_report_of_a_clip_model_are_consistent(tmp_path):
     assert fit(run) == second
 
 
-@pytest.mark.parametrize("window", [None, 1.0], ids=["clips", "recordings"])
-def test_undecodable_videos_are_reported_and_fail_a_fit_only_above_the_limit(window, tmp_path):
+def test_undecodable_videos_are_reported_and_fail_a_fit_only_above_the_limit(tmp_path):
     write_video(tmp_path / "good.mp4", square_frames("fall", 0))
     for name in ("bad", "worse"):
         (tmp_path / f"{name}.mp4").write_text(name)
 
     def run(names: list[str], limit: float) -> FeatureStore:
-        spec = motion_spec(tmp_path, [tmp_path / f"{name}.mp4" for name in names], window, max_failed_fraction=limit)
+        spec = motion_spec(
+            tmp_path, [tmp_path / f"{name}.mp4" for name in names], EncoderOptions(), max_failed_fraction=limit
+        )
         return FeatureStore(spec.model_copy(update={"rejected": extract_features(spec, 1)}))
 
     store = run(["bad", "good"], 0.0)
     assert (store.ids, list(store.rejected)) == (["good"], ["bad"])
-    assert store.num_rows("good") == (3 if window else 1)
+    assert store.num_rows("good") == 1
     assert store.timing("good")[:3] == pytest.approx((15, 0, 0.8), abs=0.01)
     assert np.isfinite(store.features(next(iter(store.specs)), ["good"])).all()
     assert len(run(["bad", "good", "worse"], 0.7).rejected) == 2
@@ -129,7 +125,7 @@ def test_undecodable_videos_are_reported_and_fail_a_fit_only_above_the_limit(win
 
 RESULTS = FitEvaluation(
     metric="top1",
-    models={"both": {"top1": 0.75, "interval": [0.6, 0.9], "false_alarms_per_hour": 2.5}, "one": {"top1": 0.5}},
+    models={"both": {"top1": 0.75, "interval": [0.6, 0.9]}, "one": {"top1": 0.5}},
     final="both",
     num_evaluated=41,
     num_train=52,
@@ -140,8 +136,8 @@ RESULTS = FitEvaluation(
 
 def test_the_table_has_percentages_and_ends_with_the_saved_model():
     _, (other, final) = table(RESULTS)
-    assert other == ["one", "50.0", "", ""]
-    assert (final[0], re.findall(r"[\d.]+", " ".join(final))) == ("both *", ["75.0", "60.0", "90.0", "2.5"])
+    assert other == ["one", "50.0", ""]
+    assert (final[0], re.findall(r"[\d.]+", " ".join(final))) == ("both *", ["75.0", "60.0", "90.0"])
 
 
 @pytest.mark.parametrize(("mean", "verdict"), [(0.2, "helped"), (-0.2, "hurt"), (0.05, "no significant")])
@@ -154,7 +150,6 @@ def test_motion_is_credited_only_if_the_interval_excludes_zero(mean, verdict):
     ("changes", "protocol"),
     [
         ({}, "by source"),
-        ({"is_split_by_time": True}, "by time"),
         ({"held_out": "test"}, "test set"),
         ({"held_out": "validation"}, "validation set"),
     ],
@@ -168,23 +163,16 @@ def test_the_terminal_and_the_model_card_name_the_protocol(changes, protocol):
 
 
 def test_the_summary_mentions_excluded_data_and_a_useless_model():
-    text = sentences(replace(RESULTS, rejected={"a.mp4": "truncated"}, missing={"b.mp4": [(3, 7)]}))
-    assert re.search(r"41 clips.*a\.mp4.*truncated.*b\.mp4.*3\.0.*7\.0", text["evaluation"])
+    text = sentences(replace(RESULTS, rejected={"a.mp4": "truncated"}))
+    assert re.search(r"41 clips.*a\.mp4.*truncated", text["evaluation"])
     assert re.search(r"52 clips.*motion.*Left out.*appearance", text["final"])
     assert set(text) == {"evaluation", "final"}
     assert "warning" in sentences(replace(RESULTS, models={"both": {"top1": 0}}))
     assert "--timeline" not in next_commands(RESULTS, "run")[0]
 
 
-@pytest.mark.parametrize("weight", [0.0, 1.0])
-def test_the_summary_suggests_dropping_a_backbone_with_zero_weight(weight):
-    results = replace(RESULTS, metric="f1_50", models={"both": {"f1_50": 0.9}})
-    text = sentences(replace(results, weights={"motion": 1.0, "appearance": weight}))["final"]
-    assert ("--backbone none" in text) == (weight == 0)
-
-
 def test_truncated_features_are_extracted_again(tmp_path):
-    spec = motion_spec(tmp_path, [write_video(tmp_path / "a.mp4", square_frames("fall", 0))], None)
+    spec = motion_spec(tmp_path, [write_video(tmp_path / "a.mp4", square_frames("fall", 0))], EncoderOptions())
     extract_features(spec, 1)
     expected = FeatureStore(spec).features("motion.plain", ["a"])
 
@@ -194,17 +182,12 @@ def test_truncated_features_are_extracted_again(tmp_path):
     np.testing.assert_array_equal(FeatureStore(spec).features("motion.plain", ["a"]), expected)
 
 
-def test_the_summary_names_only_the_classes_that_use_a_threshold():
-    results = replace(RESULTS, threshold_weights={"freeze": 0.5, "groom": 0})
-    assert [name in results_text(results) for name in ("freeze", "groom")] == [True, False]
-
-
 @pytest.fixture(scope="module")
 def trimmed(tmp_path_factory):
     """Return the features of frames 3 to 11 of a video in which frame i has a white bar in the i-th 8-pixel stripe."""
     folder = tmp_path_factory.mktemp("trimmed")
     frames = np.tile(255 * np.eye(12, dtype=np.uint8).repeat(8, axis=1)[:, None, :, None], (1, 72, 1, 3))
-    spec = motion_spec(folder, [write_video(folder / "a.mp4", frames)], None)
+    spec = motion_spec(folder, [write_video(folder / "a.mp4", frames)], EncoderOptions())
     spec.footage["a"] = spec.footage["a"].model_copy(update={"start": 0.2, "end": 0.8})
     extract_features(spec, 1)
     return spec
@@ -244,80 +227,7 @@ def test_multi_label_mistakes_are_ranked_by_the_wrong_class(trimmed, tmp_path):
     assert list(pd.read_csv(tmp_path / "held_out.csv").iloc[0]) == ["a.mp4", 0.2, 0.8, "a", "x|y", "x", 0.99, 0.3]
 
 
-@pytest.fixture
-def progress_bars(monkeypatch):
-    """Collect the progress bars of the feature extraction."""
-    bars = []
-
-    def progress(*arguments):
-        bars.append(Progress(*arguments))
-        return bars[-1]
-
-    monkeypatch.setattr(extract, "Progress", progress)
-    return bars
-
-
-def broken_recordings(folder, *durations):
-    """Describe recordings that are rejected immediately, which is enough to see how the work is divided."""
-    videos = [folder / f"{seconds}.mp4" for seconds in durations]
-    for video in videos:
-        video.write_text(video.name)
-    spec = motion_spec(folder, videos, 2.0, max_failed_fraction=1)
-    footage = {id: one.model_copy(update={"seconds": float(id)}) for id, one in spec.footage.items()}
-    return spec.model_copy(update={"footage": footage})
-
-
-def test_the_longest_recording_comes_first_and_the_progress_counts_seconds(tmp_path, progress_bars):
-    spec = broken_recordings(tmp_path, 7, 30, 12)
-    assert [batch[0].footage.seconds for batch in missing_batches(spec)] == [30, 12, 7]
-    extract_features(spec, 1)
-    [bar] = progress_bars
-    assert (bar.count, bar.total) == (49, 49)
-
-
-@pytest.mark.parametrize(
-    ("cores", "seconds", "gigabytes", "expected"), [(3, 600, 64, 3), (9, 600, 64, 5), (9, 30, 64, 2), (9, 600, 4.5, 4)]
-)
-def test_workers_are_limited_by_cores_videos_work_and_memory(
-    cores, seconds, gigabytes, expected, tmp_path, monkeypatch
-):
-    pools = []
-
-    def reject_all(function, batches, num_workers, on_wait):
-        pools.append(num_workers)
-        return ((batch, {batch[0].footage.key: "broken"}) for batch in batches)
-
-    memory = psutil.virtual_memory()._replace(available=int(gigabytes * 2**30))
-    monkeypatch.setattr(psutil, "virtual_memory", lambda: memory)
-    monkeypatch.setattr(extract, "choose_device", lambda _: torch.device("cpu"))
-    monkeypatch.setattr(extract, "map_unordered", reject_all)
-    assert len(extract_features(broken_recordings(tmp_path, *range(seconds, seconds + 5)), cores)) == 5
-    assert pools == [expected]
-
-
-def test_an_encoder_that_changes_during_a_fit_is_refused(tmp_path):
-    spec = broken_recordings(tmp_path, 7)
-    spec.encoders["motion"] = spec.encoders["motion"].model_copy(update={"code": "earlier"})
-    with pytest.raises(UserError, match="`motion`"):
-        extract_features(spec, 1)
-
-
 def test_a_folder_that_is_not_a_run_is_refused(tmp_path):
     for function in (fit, open_run, FitResult.load):
         with pytest.raises(UserError, match=r"--output|flowdistill fit"):
             function(tmp_path)
-
-
-def test_stored_windows_count_as_done_but_are_deleted_if_their_recording_changes(tmp_path, progress_bars):
-    spec = broken_recordings(tmp_path, 3600)
-    [[request]] = missing_batches(spec)
-    writer = RowWriter(spec.layout.video_features(request.key))
-    for _ in range(BLOCK_ROWS + 1):
-        writer.append({"motion.plain": np.zeros(2)})
-
-    # The changed file stops the extraction before it adds a window.
-    (tmp_path / "3600.mp4").write_text("changed")
-    with pytest.raises(UserError, match=r"3600\.mp4 changed"):
-        extract_features(spec, 1)
-    assert progress_bars[0].count == 0.5 * BLOCK_ROWS
-    assert RowWriter(spec.layout.video_features(request.key)).num_rows == 0

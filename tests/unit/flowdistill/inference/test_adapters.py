@@ -1,104 +1,36 @@
 """Check the timing of models from ``fit``, using hand-set weights whose logit is the time that a video shows."""
 
 import json
-import math
 import re
-from dataclasses import replace
 
 import numpy as np
-import onnxruntime
 import pytest
-import torch
+from clock_models import (
+    FRAMES,
+    ONSET,
+    PLUGIN,
+    SHORT_WINDOW,
+    UNFAMILIAR_AFTER,
+    assert_shows,
+    store_features,
+)
 from known_models import FORMAT, FPS, clock_frames, record
 from plugin_state import forget_plugins
-from scipy.special import expit, logit
+from scipy.special import expit
 
-from flowdistill import HeadOptions, UserError, load_model
+from flowdistill import UserError, load_model
 from flowdistill.__main__ import main
 from flowdistill.encoders import rows
 from flowdistill.encoders.base import encoder_record
-from flowdistill.encoders.store import feature_attributes, recording_footage, stored_features
 from flowdistill.frames.sliding_windows import Timing
-from flowdistill.inference import adapters, features, hmm
+from flowdistill.inference import features
 from flowdistill.inference.encoder_plugins import load_encoder_plugins
 from flowdistill.inference.fused_onnx import make_example
 from flowdistill.inference.limits import VideoProperties
-from flowdistill.inference.video import open_stream
 from flowdistill.runs.layout import RunLayout
-from flowdistill.runs.spec import EncoderOptions, FeatureRequest, FeatureSpec, FusedConfig
-from pipeline_lib.models.io import save_weights
+from flowdistill.runs.spec import EncoderOptions
 
-PLUGIN = """
-from flowdistill import FrozenEncoder, HeadOptions, View, register_encoder
-
-@register_encoder("probe")
-class Clock(FrozenEncoder):
-    views = [View("frames", num_frames=16, side=2, normalize=False)]
-    outputs = {"second": HeadOptions()}
-
-    def forward(self, view):
-        return {"second": (view.float().mean().view(1) - 18.5) / 30}
-"""
-FEATURE = FeatureSpec(encoder="probe", view="probe", output="second", head=HeadOptions(tolerance=1.0))
-WINDOW = 1.6
-# Over this span, the mean of a classifier's probabilities is close to the probability at the center.
-SHORT_WINDOW = 0.8
-ONSET = 3.0
-UNFAMILIAR_AFTER = 4.4
-FRAMES = clock_frames(64)
-
-both_kinds = pytest.mark.parametrize("finds_events", [False, True])
-
-
-@pytest.fixture
-def clock_model(write_plugin, tmp_path, caplog):
-    """Return a function that saves and loads a model whose class ``late`` has the logit ``second - ONSET``."""
-    load_encoder_plugins([write_plugin("clock_encoder.py", PLUGIN)])
-    caplog.set_level("WARNING", "flowdistill")
-
-    def build(finds_events=False, **changes):
-        if finds_events:
-            # With uniform transitions and no votes from its neighbors, each step is classified independently.
-            weight = torch.zeros(len(hmm.OFFSETS), 1, 4)
-            weight[hmm.OFFSETS.index(0), :, 1:] = 1
-            tensors = {"hmm.transitions": torch.full((1, 4, 4), 0.25), "hmm.initial": torch.full((1, 4), 0.25)}
-            tensors["bias"] = -(ONSET + math.log(hmm.PHASES)) * weight
-        else:
-            weight = torch.tensor([[[0.0, -2.0], [0.0, 1.0]]] if "thresholds" in changes else [[[0.0, 1.0]]])
-            tensors = {"bias": -ONSET * weight}
-        tensors["probe.second.weight"] = weight.view(-1, 1)
-        tensors["probe.second.references"] = torch.zeros(1, 1)
-        tensors["probe.second.threshold"] = torch.tensor(-UNFAMILIAR_AFTER)
-
-        config = FusedConfig(
-            classes=("background", "late"),
-            frame_format=FORMAT,
-            encoders={"probe": encoder_record("probe", EncoderOptions(), FORMAT)},
-            features=(FEATURE,),
-            familiarity=(FEATURE,),
-            window=WINDOW,
-            fps=FPS,
-            finds_events=finds_events,
-        ).model_copy(update=changes)
-        metadata = {"config": config.model_dump(mode="json"), "provenance": {"stage": "fuse"}}
-        save_weights(tmp_path / "model.safetensors", tensors, metadata)
-        return load_model(tmp_path, device="cpu")
-
-    return build
-
-
-def assert_shows(probabilities, seconds):
-    np.testing.assert_allclose(logit(np.asarray(probabilities)[..., 1]) + ONSET, seconds, atol=0.04)
-
-
-def store_features(model, video, seconds, timing):
-    """Give a model a run in which the cached features of a video are ``seconds``, whatever the video shows."""
-    model.adapter.layout = RunLayout(video.parent / "run")
-    request = FeatureRequest(footage=recording_footage(str(video)), encoder=model.config.encoders["probe"])
-    writer = rows.RowWriter(stored_features(model.adapter.layout, request).path)
-    for second in seconds:
-        writer.append({FEATURE.name: np.float16([second])})
-    writer.finish(feature_attributes([FEATURE], timing))
+both_kinds = pytest.mark.parametrize("finds_events", [False, pytest.param(True, marks=pytest.mark.events)])
 
 
 def test_a_clip_gets_a_warning_only_if_it_is_unfamiliar(clock_model, caplog):
@@ -134,18 +66,15 @@ def test_the_features_of_a_video_describe_its_middle(clock_model, finds_events):
 
 
 def test_unsupported_options_are_refused(clock_model, tmp_path):
-    classifier, detector = clock_model(), clock_model(finds_events=True)
+    classifier = clock_model()
     for options in ({"branch": "motion"}, {"layer": "logits"}, {"num_clips": 1}, {"num_crops": 1}):
         with pytest.raises(UserError):
             classifier.features(FRAMES, **options)
 
     for topic, call in {
-        "timeline": lambda: detector.predict(FRAMES[:4]),
-        "too few": lambda: detector.features(FRAMES[:1]),
-        "window": lambda: detector.stream(FRAMES, window=2),
-        "stream": lambda: detector.timeline(list(FRAMES)),
-        "--window": lambda: features.Extractor([detector], 4, 2.0, False, "cpu", 1),
-        "PyTorch": lambda: detector.export(tmp_path / "export", pytorch=True),
+        "stream": lambda: classifier.timeline(list(FRAMES)),
+        "--threshold": lambda: classifier.check_threshold(0.3),
+        "PyTorch": lambda: classifier.export(tmp_path / "export", pytorch=True),
         "backbone": lambda: load_model(tmp_path, backbone="other"),
         "split": lambda: load_model(tmp_path, split=2),
     }.items():
@@ -216,42 +145,6 @@ def test_a_classifier_skips_stream_windows_with_more_than_a_quarter_missing(cloc
     assert skipped == pytest.approx(np.arange(2.2, 3.7, 0.2))
 
 
-@pytest.mark.parametrize(("every", "interval"), [(0.1, 0.4), (1.2, 1.2)])
-def test_a_detector_streams_the_centers_of_its_steps(clock_model, every, interval, monkeypatch):
-    # The stream must outlast the history.
-    monkeypatch.setattr(adapters, "_HISTORY_STEPS", 12)
-    predictions = list(clock_model(finds_events=True).stream(FRAMES, every=every))
-    seconds = np.arange(0.2, 6.4, interval)
-    assert [prediction.second for prediction in predictions] == pytest.approx(seconds)
-
-    for prediction in predictions:
-        shown = prediction.second
-        assert (prediction.num_frames, prediction.unfamiliar) == (16, shown > UNFAMILIAR_AFTER)
-        if WINDOW < shown < 6.4 - WINDOW:
-            assert_shows(prediction.probabilities, shown)
-
-
-def test_a_detector_has_the_documented_latency(clock_model):
-    frames = iter(clock_frames(78))
-    first = next(clock_model(finds_events=True).stream(frames))
-    now = (78 - len(list(frames))) / FPS
-    assert 0 <= now - (first.second + 2.5 * WINDOW + 1.5) < WINDOW / 4
-
-
-def test_a_detector_marks_the_steps_in_a_gap_as_missing(clock_model, tmp_path):
-    video = record(tmp_path / "a.mkv", FRAMES[:28], dropped=range(10, 18))
-    predictions = clock_model(finds_events=True).stream(video, every=0.4)
-    assert [prediction.second for prediction in predictions if prediction.missing] == pytest.approx([1, 1.4])
-
-
-def test_windows_that_a_live_stream_skips_get_the_scores_of_the_next_one(clock_model, monkeypatch):
-    monkeypatch.setattr(adapters, "newest", lambda windows, _: (item for item in windows if item[0] not in (4, 5, 6)))
-    with open_stream(FRAMES[:48], FPS) as stream:
-        adapter = clock_model(finds_events=True).adapter
-        predictions = list(adapter.stream(replace(stream, is_live=True), 0.4))
-    assert_shows([predictions[step].probabilities for step in (5, 6, 8)], [3.0, 3.0, 3.4])
-
-
 @both_kinds
 def test_an_interrupted_timeline_resumes(clock_model, finds_events, tmp_path, monkeypatch):
     monkeypatch.setattr(rows, "BLOCK_ROWS", 2)
@@ -289,27 +182,10 @@ def test_a_renamed_training_clip_is_classified_from_its_cached_features(clock_mo
     assert prediction.num_frames == 16
 
 
-@pytest.mark.parametrize(("training_fps", "is_reused"), [(6.0, False), (11.0, True), (15.0, False)])
-def test_cached_windows_are_reused_only_at_the_rate_of_the_model(clock_model, training_fps, is_reused, tmp_path):
-    model = clock_model(finds_events=True, fps=training_fps)
-    video = record(tmp_path / "a.mkv", FRAMES[:12])
-    store_features(model, video, [4, 4, 4], Timing(FPS, 0, 1.2))
-    assert bool(model.timeline(video).events) == is_reused
-
-
 def test_a_feature_window_that_is_shorter_than_a_frame_still_has_one_frame(clock_model, tmp_path):
     extractor = features.Extractor([clock_model()], 4, 0.02, False, "cpu", 1)
     extractor.write(record(tmp_path / "a.mkv", FRAMES[:20]), tmp_path / "a.npy")
     np.testing.assert_allclose(np.load(tmp_path / "a.npy")[:, 0], [0.25, 0.65, 1.05, 1.45, 1.85], atol=0.04)
-
-
-def test_features_over_time_come_from_the_centered_window_or_the_nearest_step(clock_model, tmp_path, monkeypatch):
-    monkeypatch.setattr(features, "BLOCK_SECONDS", 1)
-    extractor = features.Extractor([clock_model(), clock_model(finds_events=True)], 6, None, False, "cpu", 1)
-    extractor.write(record(tmp_path / "a.mkv", FRAMES[:54]), tmp_path / "a.npy")
-    windows, steps = np.load(tmp_path / "a.npy").T
-    np.testing.assert_allclose(windows, [0.55, 0.9, 1.5, 2.1, 2.7, 3.3, 3.9, 4.5, 4.85], atol=0.04)
-    np.testing.assert_allclose(steps[1:-1], [1.0, 1.4, 2.2, 2.6, 3.4, 3.8, 4.6], atol=0.04)
 
 
 def test_an_export_without_onnx_is_loadable_and_is_logged_in_its_run(clock_model, tmp_path):
@@ -327,22 +203,6 @@ def test_the_tracing_example_is_cached_so_that_no_encoder_has_to_be_loaded(clock
     make_example(adapter, tmp_path)
     adapter.model.encoders = None
     np.testing.assert_equal(make_example(adapter, tmp_path), expected)
-
-
-@pytest.mark.slow
-def test_a_second_export_of_a_detector_reuses_the_traced_encoder(clock_model, tmp_path):
-    model = clock_model(finds_events=True)
-    model.adapter.layout = RunLayout(tmp_path / "run")
-    model.adapter.layout.root.mkdir(parents=True)
-    assert {"hmm.py", "repeats.py"} < set(model.export(tmp_path / "first"))
-    model.model.encoders = None
-    model.export(tmp_path / "second")
-    assert len(model.adapter.layout.export_log().read_text().splitlines()) == 2
-
-    session = onnxruntime.InferenceSession(tmp_path / "second/model.onnx")
-    scores, familiarity = session.run(["scores", "familiarity"], {"probe": FRAMES[30:46, :2, :2]})
-    assert_shows(hmm.decode(scores[None], **model.model.hmm), 3.8)
-    assert familiarity == pytest.approx(UNFAMILIAR_AFTER - 3.8, abs=0.01)
 
 
 @pytest.mark.parametrize("is_saved", [False, True])

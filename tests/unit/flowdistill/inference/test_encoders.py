@@ -5,6 +5,7 @@ import importlib
 import math
 import re
 import sys
+from functools import partial
 
 import cv2
 import numpy as np
@@ -14,7 +15,7 @@ from known_models import FORMAT
 from plugin_state import forget_plugins
 
 from flowdistill import HeadOptions, UserError, create_model
-from flowdistill.encoders.base import Encoders, encoder_class, encoder_identity, encoder_record, limited_threads
+from flowdistill.encoders.base import Encoders, encoder_identity, encoder_record, limited_threads
 from flowdistill.encoders.fitted_model import Familiarity, fourier_features
 from flowdistill.encoders.store import clip_footage
 from flowdistill.inference.encoder_plugins import encoder_sources, load_encoder_plugins
@@ -22,7 +23,6 @@ from flowdistill.runs.spec import EncoderOptions
 
 CPU = torch.device("cpu")
 CLIPS = EncoderOptions()
-RECORDINGS = EncoderOptions(window=2.0)
 VIEW = np.full((4, 2, 2, 3), 7, np.uint8)
 PLUGIN = """
 import torch
@@ -50,6 +50,21 @@ def encode_level() -> float:
     return Encoders(["probe"], CLIPS, CPU).encode_clips([{"probe": VIEW}])[0]["probe.level"].item()
 
 
+@pytest.mark.events
+def test_windows_that_share_a_view_are_encoded_once_and_without_autograd(write_plugin):
+    from flowdistill.events.embed import encode_windows
+
+    load_encoder_plugins([write_plugin("level.py", PLUGIN)])
+    encoders = Encoders(["probe"], EncoderOptions(window=2.0), CPU)
+    modes = []
+    encoders.modules["probe"].register_forward_hook(lambda *_: modes.append(torch.is_grad_enabled()))
+    samples = [{"probe": view} for view in (VIEW, VIEW, VIEW + 1)]
+    for encode, num_calls in ((partial(encode_windows, encoders), 2), (encoders.encode_clips, 3)):
+        modes.clear()
+        assert [row["probe.level"].item() for row in encode(samples)] == [14, 14, 16]
+        assert modes == [False] * num_calls
+
+
 def test_a_plugin_is_frozen_and_initialized_deterministically(write_plugin):
     load_encoder_plugins([write_plugin("level.py", PLUGIN)])
     options = EncoderOptions(backbone="owner/name", window=2.0)
@@ -59,20 +74,8 @@ def test_a_plugin_is_frozen_and_initialized_deterministically(write_plugin):
 
     assert first.layer.weight.equal(second.layer.weight) and torch.get_rng_state().equal(state)
     assert not first.training and not first.layer.weight.requires_grad
-    assert first.options == RECORDINGS
+    assert first.options == EncoderOptions(window=2.0)
     assert Encoders(["probe"], options, torch.device("meta")).modules["probe"].layer.weight.is_meta
-
-
-def test_windows_that_share_a_view_are_encoded_once_and_without_autograd(write_plugin):
-    load_encoder_plugins([write_plugin("level.py", PLUGIN)])
-    encoders = Encoders(["probe"], RECORDINGS, CPU)
-    modes = []
-    encoders.modules["probe"].register_forward_hook(lambda *_: modes.append(torch.is_grad_enabled()))
-    samples = [{"probe": view} for view in (VIEW, VIEW, VIEW + 1)]
-    for encode, num_calls in ((encoders.encode_windows, 2), (encoders.encode_clips, 3)):
-        modes.clear()
-        assert [row["probe.level"].item() for row in encode(samples)] == [14, 14, 16]
-        assert modes == [False] * num_calls
 
 
 @pytest.mark.parametrize(
@@ -239,77 +242,6 @@ def test_thread_limits_are_temporary():
     assert (torch.get_num_threads(), cv2.getNumThreads()) == before
 
 
-def test_each_built_in_feature_has_its_documented_role():
-    def roles(names, options):
-        encoders = Encoders(names, options, CPU)
-        heads = {feature.name: feature.head for name in names for feature in encoders.features[name]}
-        return {role: {name for name in heads if getattr(heads[name], role)} for role in HeadOptions.model_fields}
-
-    clips = roles(["motion"], CLIPS)
-    assert clips["familiarity"] == {"motion.mirrored", "motion_zoom.mirrored"} and not clips["standardize"]
-    recordings = roles(["activity", "change", "motion", "scene"], RECORDINGS)
-    assert recordings["ridge"] == {"activity.context", "motion_zoom.plain"}
-    assert recordings["random_features"] == {"activity.context"}
-    assert recordings["trees"] == {"activity.context"}
-    assert recordings["auxiliary"] == {"activity.context"}
-    assert "motion_zoom.plain" not in recordings["standardize"]
-    assert not Encoders(["scene"], RECORDINGS, CPU).views["scene"].normalize
-    for name in ("activity", "change"):
-        with pytest.raises(UserError, match=name):
-            roles([name], CLIPS)
-
-
-@pytest.mark.parametrize(("window", "num_steps"), [(2.0, 4), (0.5, 2)])
-def test_the_motion_encoder_reuses_overlapping_steps_without_changing_the_features(window, num_steps):
-    encoder = Encoders(["motion"], EncoderOptions(window=window), CPU).modules["motion"]
-    pairs = np.random.default_rng(0).integers(0, 256, (20, 2, 96, 128), np.uint8)
-    cache = {}
-    encoder.encode_window(pairs[:16], cache, CPU)
-    features = encoder.encode_window(pairs[4:], cache, CPU)["plain"]
-    assert features.shape == (6528,) and len(cache) == num_steps
-    torch.testing.assert_close(features, encoder(torch.from_numpy(pairs[4:]))["plain"], atol=1e-3, rtol=0)
-
-
-def describe_scene(image: np.ndarray) -> dict[str, np.ndarray]:
-    view = torch.from_numpy(np.broadcast_to(image, (1, 32, 32, 3)).astype(np.uint8))
-    return {name: values.numpy() for name, values in encoder_class("scene")(RECORDINGS)(view).items()}
-
-
-@pytest.mark.parametrize(
-    ("shape", "period", "detail"), [((32, 1, 1), 1, 200), ((1, 32, 1), 1, 200), ((32, 1, 1), 16, 20 / 3)]
-)
-def test_the_scene_encoder_measures_the_light_and_layout_of_stripes(shape, period, detail):
-    signs = np.resize(np.repeat([1, -1], period), 32).reshape(shape)
-    stripes = describe_scene(130 + 100 * signs)
-    black = describe_scene(np.zeros(3))
-    assert all(np.isfinite(values).all() for values in black.values())
-    np.testing.assert_allclose(np.exp(stripes["light"]) - np.exp(black["light"]), [130, 100, detail], rtol=1e-3)
-    np.testing.assert_allclose(stripes["color"], black["color"], atol=1e-3)
-
-    # Fine stripes average out, and coarse ones give a vector of almost unit length.
-    layout = np.repeat([1, -1], 32) / 8 if period == 16 else 0
-    np.testing.assert_allclose(stripes["layout"], layout, atol=0.006)
-    assert np.linalg.norm(stripes["layout"]) <= 1
-
-
-def test_the_scene_encoder_measures_chroma_relative_to_the_brightness():
-    image = np.random.default_rng(0).integers(0, (250, 120, 60), (32, 32, 3)).astype(np.float32)
-    gray = cv2.cvtColor(image, cv2.COLOR_RGB2GRAY)
-    scene = describe_scene(image)
-    chroma = (image[..., [0, 2]] - gray[..., None]) / np.exp(scene["light"][0])
-    assert np.exp(scene["color"][0]) == pytest.approx(chroma.std(axis=(0, 1)).mean(), abs=0.02)
-    np.testing.assert_allclose(scene["color"][1:], 4 * chroma.mean(axis=(0, 1)), rtol=1e-3)
-
-
-def test_each_scene_descriptor_flags_the_change_that_it_is_meant_for():
-    image = cv2.resize(np.random.default_rng(0).integers(0, 200, (4, 4, 3), np.uint8), (32, 32))
-    faded = (image + image.mean(axis=2, keepdims=True)) / 2
-    heads = encoder_class("scene")(RECORDINGS).outputs
-    for name, changed in {"layout": np.roll(image, 8, axis=1), "light": 0.6 * image, "color": faded}.items():
-        original, brighter, different = (describe_scene(frame)[name] for frame in (image, 1.2 * image, changed))
-        assert math.dist(original, brighter) < heads[name].tolerance < math.dist(original, different)
-
-
 def test_cosine_familiarity_ignores_the_length_of_the_features():
     familiarity = Familiarity(torch.eye(3)[:2], torch.tensor(0.7), HeadOptions(familiarity=True))
     np.testing.assert_allclose(familiarity(torch.tensor([[3.0, 4, 0], [6, 0, 8]])), [0.1, -0.1], atol=1e-6)
@@ -329,3 +261,15 @@ def test_a_clip_is_identified_by_its_whole_content_and_its_span(tmp_path):
     assert (whole.start, whole.end, whole.probe) == (0, None, {"fps": 12.5})
     part = clip_footage(entry | {"digest": "known", "start": 1.5, "end": 4.0})
     assert (part.content, part.start, part.end) == ("known", 1.5, 4.0)
+
+
+def test_each_motion_feature_has_its_documented_role():
+    heads = {feature.name: feature.head for feature in Encoders(["motion"], CLIPS, CPU).features["motion"]}
+    assert {name for name, head in heads.items() if head.familiarity} == {"motion.mirrored", "motion_zoom.mirrored"}
+    assert not any(head.standardize for head in heads.values())
+
+
+def test_a_view_that_only_recordings_have_is_refused_for_clips(write_plugin):
+    load_encoder_plugins([write_plugin("level.py", PLUGIN.replace('View("frames")', 'View("activity")'))])
+    with pytest.raises(UserError, match=r"probe.*activity"):
+        encode_level()

@@ -6,7 +6,6 @@ import numpy as np
 import pytest
 
 from flowdistill.inference.events import Span
-from flowdistill.inference.hmm import find_unfamiliar
 from flowdistill.inference.timeline import Timeline
 
 FALL = np.array([0, 0.5, 1, 0, 0, 1, 1, 1], np.float32)
@@ -48,21 +47,6 @@ def test_resampling_and_cropping_keep_the_clock():
     assert (finer.seconds, finer.unfamiliar_spans) == (13, [(11.5, 12)])
     assert list(finer.probabilities[:4, 1]) == [0, 0.125, 0.375, 0.625]
     assert list(TIMELINE.crop(Span(11.3, 12.5)).times) == [11.75, 12.25]
-
-
-@pytest.mark.parametrize(
-    ("first", "end", "score", "is_flagged"),
-    [
-        pytest.param(10, 14, -0.1, False, id="brief"),
-        pytest.param(10, 15, -0.1, True, id="sustained"),
-        pytest.param(10, 11, -3, True, id="brief but gross"),
-        pytest.param(0, 12, -0.1, True, id="at the start"),
-    ],
-)
-def test_only_sustained_or_gross_unfamiliarity_is_flagged(first, end, score, is_flagged):
-    familiarity = np.zeros(30)
-    familiarity[first:end] = score
-    np.testing.assert_array_equal(find_unfamiliar(familiarity), (familiarity < 0) & is_flagged)
 
 
 def test_times_are_given_in_milliseconds():

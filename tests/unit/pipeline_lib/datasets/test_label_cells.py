@@ -1,11 +1,9 @@
-"""Test the parsing of times in label tables, and the durations given to point events."""
+"""Test the parsing of times in label tables."""
 
 from pathlib import Path
 
 import pytest
 
-from flowdistill.fitting.labels.recording import Recording, widen_points
-from flowdistill.inference.events import Event
 from pipeline_lib.datasets.annotation_files import CsvRow
 from pipeline_lib.datasets.class_map import ClassMap
 from pipeline_lib.datasets.label_tables import LabelTable, parse_span, parse_subset, split_labels
@@ -26,12 +24,6 @@ def test_clock_times_become_seconds():
 def test_a_clip_needs_a_duration(start, end):
     with pytest.raises(UserError, match=r"a\.csv"):
         parse_span(row(start=start, end=end))
-
-
-def test_point_events_are_widened_by_at_most_a_third_of_the_gap_to_a_neighbor():
-    events = [Event("peck", time, time) for time in (1, 10, 11.5, 30)]
-    widened = widen_points(Recording("a", "a", 60, events=events), seconds=2)
-    assert [event[1:3] for event in widened.events] == [(0, 2), (9.5, 10.5), (11, 12), (29, 31)]
 
 
 def test_a_column_name_determines_its_role_and_unit():

@@ -1,1 +1,0 @@
-"""Train an event detector on long recordings. Start with ``timelines``."""
