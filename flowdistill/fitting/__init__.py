@@ -1,6 +1,6 @@
-"""Train a model on a user's own clips or recordings.
+"""Train a model on a user's own videos.
 
-Start with ``fit``, which calls each step in order: ``arguments`` resolves the options, ``labels`` reads and checks the
-data, ``features`` computes missing features, ``train`` cross-validates and fits the ``classifiers``, and ``run_folder``
-saves the model.
+Start with ``fit``, which calls each step in order: ``run_folder`` opens the output folder, ``arguments`` merges the
+options, ``labels`` reads and checks the data, ``features`` computes missing features, and ``clips`` cross-validates and
+fits the ``classifiers``.
 """

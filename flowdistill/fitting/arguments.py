@@ -11,10 +11,10 @@ from typing import Any
 import pandas as pd
 
 from flowdistill.encoders.backbones import pin_backbone
-from flowdistill.runs import trust
-from flowdistill.runs.layout import DATAFRAME_PREFIX, FUSION
+from flowdistill.fitting.run_folder import RunFolder
+from flowdistill.runs.layout import DATAFRAME_PREFIX, FUSION, is_run
 from flowdistill.runs.model_names import is_published
-from flowdistill.runs.options import FitOptions, read_options
+from flowdistill.runs.options import FitOptions
 from flowdistill.runs.spec import BACKBONE_ALIASES
 from pipeline_lib.artifacts.atomic import write_bytes
 from pipeline_lib.utils.errors import UserError, nearest
@@ -104,23 +104,45 @@ def _check_same_labels(run: Path, stored: str, given: str) -> None:
         )
 
 
+def split_arguments(
+    labels: str | Path | pd.DataFrame, output: str | Path | None
+) -> tuple[Path, str | Path | pd.DataFrame | None]:
+    """Return the run and the labels that the first two arguments of ``fit`` name. A refit has no new labels.
+
+    Raises:
+        UserError: If the arguments name no run.
+    """
+    folder = None if output is None else Path(output).expanduser()
+    if not isinstance(labels, pd.DataFrame) and not is_remote(labels):
+        path = Path(labels).expanduser()
+        if is_run(path) and (folder is None or folder.resolve() == path.resolve()):
+            return folder or path, None
+    if folder is None:
+        raise UserError("Name a folder for the results with --output, or give the folder of a run to refit it.")
+    return folder, labels
+
+
 def merge_options(
-    run: Path, labels: str | Path | pd.DataFrame, given: Mapping[str, Any], reset: Sequence[str], force: bool
+    run: RunFolder,
+    labels: str | Path | pd.DataFrame | None,
+    given: Mapping[str, Any],
+    reset: Sequence[str],
+    force: bool,
 ) -> FitOptions:
     """Return the options of one call of ``fit``, with absolute paths. The stored options do not change yet.
 
     Args:
-        run: The absolute path of the run.
-        labels: The first argument of ``fit``. If it is the run itself, the stored labels are used.
+        run: The output folder.
+        labels: The new labels, or None to keep the stored ones.
         given: The other options of this call. None means that the stored value is used.
         reset: The names of stored options to forget.
         force: Whether a run that has a model may switch to different labels.
 
     Raises:
-        UserError: If an option is invalid, or if the run names a plug-in that the user has not approved.
+        UserError: If an option is invalid.
     """
+    stored = run.options
     given = {name: value for name, value in given.items() if value is not None}
-    stored = read_options(run)
     values = stored.model_dump() if stored else {}
     for option in reset:
         values.pop(_stored_name(option), None)
@@ -129,20 +151,14 @@ def merge_options(
         values["backbone"] = _pin(given["backbone"])
 
     if isinstance(labels, pd.DataFrame):
-        values |= _save_dataframe(run, labels, values, Path(given.get("videos", "")))
-    elif stored is None or is_remote(labels) or Path(labels).expanduser().resolve() != run:
+        values |= _save_dataframe(run.path, labels, values, Path(given.get("videos", "")))
+    elif labels is not None:
         values["labels"] = canonical_path(labels)
         if as_path(values["labels"]).is_dir() or (stored and _is_dataframe(stored.labels)):
             # The stored folder of videos belongs to the previous labels.
             values["videos"] = given.get("videos")
+
     options = FitOptions.parse(values).map_paths(canonical_path)
     if stored and not force:
-        _check_same_labels(run, stored.labels, options.labels)
-
-    if "plugins" in given:
-        for source in options.available_plugins:
-            trust.trust_own_plugin(run, source)
-    else:
-        trust.check_plugins(run, options.available_plugins)
-        trust.refresh_own_plugins(options.available_plugins)
+        _check_same_labels(run.path, stored.labels, options.labels)
     return options

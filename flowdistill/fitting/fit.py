@@ -15,19 +15,20 @@ from typing import Literal
 
 import pandas as pd
 
-from flowdistill.fitting.arguments import merge_options
+from flowdistill.fitting.arguments import merge_options, split_arguments
 from flowdistill.fitting.evaluation import FitEvaluation
 from flowdistill.fitting.features.extract import extract_features
 from flowdistill.fitting.labels.reading import Labels, lists_events
 from flowdistill.fitting.labels.summary import describe_labels
 from flowdistill.fitting.report import next_commands, results_text
 from flowdistill.fitting.result import DataWarning, FitResult
-from flowdistill.fitting.run_folder import output_folder, save_inputs, save_model, stale_export_warning, updating
+from flowdistill.fitting.run_folder import save_inputs, save_model, stale_export_warning, updating
 from flowdistill.fitting.train import LabelKind, make_spec, train, with_encoders
 from flowdistill.runs.held_out import HELD_OUT
 from flowdistill.runs.layout import FUSION, FUSION_REPORT
 from flowdistill.runs.options import FitOptions
 from flowdistill.runs.spec import FitSpec
+from flowdistill.runs.trust import approve_plugins
 from pipeline_lib.artifacts.layout import MANIFEST
 from pipeline_lib.artifacts.tables import read_table
 from pipeline_lib.manifest.summarize import findings_text, read_findings, with_details_command
@@ -117,29 +118,32 @@ def fit(
     }
     messages = _Messages(verbose)
     num_cores = cores or cpu.cores()
-    run = output_folder(labels, output)
+    folder, new_labels = split_arguments(labels, output)
 
-    with updating(run):
-        options = merge_options(run.resolve(), labels, given, _as_list(reset) or [], force)
-        kind_of_labels = _choose_kind(options)
-        labeled = kind_of_labels.read_labels(options)
-        spec = make_spec(run, options, labeled, num_cores)
+    with updating(folder) as run:
+        options = merge_options(run, new_labels, given, _as_list(reset) or [], force)
+        approve_plugins(run.path, options.available_plugins, are_named=plugins is not None)
+
+        label_kind = _choose_kind(options)
+        labeled = label_kind.read_labels(options)
+        spec = make_spec(run.name, options, labeled, num_cores)
         messages.show_checks(labeled, spec)
 
         spec = with_encoders(spec, options, download=not dry_run)
-        if not (run / FUSION).is_file():
+        if not (run.path / FUSION).is_file():
             # There is no model that the options would contradict, and `flowdistill fit RUN` can now resume.
             save_inputs(spec, options)
         if dry_run:
-            return FitResult(spec.run, warnings=messages.problems, rejected=_rejected(spec))
+            return FitResult(run.path, warnings=messages.problems, rejected=_rejected(spec))
 
-        spec = spec.model_copy(update={"rejected": extract_features(spec, num_cores, kind_of_labels.embedder_type)})
-        messages.warn(f"{id} was left out because it cannot be decoded ({why})." for id, why in spec.rejected.items())
+        undecodable = extract_features(spec, num_cores, label_kind.embedder_type)
+        spec = spec.model_copy(update={"rejected": undecodable})
+        messages.warn(f"{id} was left out because it cannot be decoded ({why})." for id, why in undecodable.items())
 
-        fitted = train(spec, labeled, kind_of_labels)
+        fitted = train(spec, labeled, label_kind)
         save_model(spec, options, fitted)
-        messages.show_results(fitted.results, run)
-        return replace(FitResult.load(spec.run), warnings=messages.problems, rejected=_rejected(spec))
+        messages.show_results(fitted.results, run.name)
+        return replace(FitResult.load(run.path), warnings=messages.problems, rejected=_rejected(spec))
 
 
 def _choose_kind(options: FitOptions) -> LabelKind:

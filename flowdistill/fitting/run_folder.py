@@ -9,9 +9,8 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import asdict
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
-import pandas as pd
 from pydantic import ValidationError
 
 from flowdistill.runs.held_out import HELD_OUT
@@ -23,6 +22,7 @@ from flowdistill.runs.layout import (
     HEADER,
     SAMPLES,
     RunLayout,
+    is_run,
 )
 from flowdistill.runs.options import FitOptions, read_options, run_path_resolver, write_options
 from flowdistill.runs.spec import FeatureRequest, FitSpec, run_layout
@@ -44,22 +44,29 @@ STAGE = "fuse"
 """The name of the training in ``stages.lock`` and in the provenance of a model."""
 
 
-def output_folder(labels: str | Path | pd.DataFrame, output: str | Path | None) -> Path:
-    """Return the run that the first two arguments of ``fit`` name.
+class RunFolder(NamedTuple):
+    """The output folder of a fit.
 
-    Raises:
-        UserError: If they name no run, or a folder with files of the user that a fit would replace or ignore.
+    Attributes:
+        name: The path as the user gave it, for messages.
+        path: The absolute path.
+        options: The stored options, whose paths are absolute and take any move into account. None for a new run.
     """
-    if output is None and (isinstance(labels, pd.DataFrame) or run_layout(Path(labels).expanduser()) is None):
-        raise UserError("Name a folder for the results with --output, or give the folder of a run to refit it.")
-    run = Path(str(labels) if output is None else output).expanduser()
+
+    name: Path
+    path: Path
+    options: FitOptions | None
+
+
+def _check_writable(run: Path) -> None:
+    """Raise ``UserError`` unless a folder is a run, or can become one without replacing or ignoring a user's files."""
     # Feature files are named after their SHA-256, in subfolders of the run.
     check_path_length(run.absolute(), reserve=115)
-    if run_layout(run):
-        check_not_in_use(run / HELD_OUT)
-        return run
-
     check_links(run)
+    if is_run(run):
+        check_not_in_use(run / HELD_OUT)
+        return
+
     if run.is_file() or RunLayout(run).config().exists():
         raise UserError(
             f"--output {run} was not created by `fit`. Choose a different folder. If it is a run, restore the first "
@@ -68,7 +75,6 @@ def output_folder(labels: str | Path | pd.DataFrame, output: str | Path | None) 
     for name in (HELD_OUT, FUSION_REPORT, FUSION_RESULTS, FUSION):
         if (run / name).exists():
             raise UserError(f"`fit` would replace {run / name}. Choose a different --output.")
-    return run
 
 
 @contextmanager
@@ -105,13 +111,19 @@ def _remove_unused_inputs(run: Path) -> None:
 
 
 @contextmanager
-def updating(run: Path) -> Iterator[None]:
-    """Lock a run for the duration of a fit. Afterwards, delete the inputs of a failed or a replaced fit."""
-    with locked(run.resolve()):
+def updating(name: Path) -> Iterator[RunFolder]:
+    """Check, lock and read the output folder of a fit. Afterwards, delete the inputs of a failed or a replaced fit.
+
+    Raises:
+        UserError: If the folder cannot be used, another fit is running in it, or its options are invalid.
+    """
+    _check_writable(name)
+    path = name.resolve()
+    with locked(path):
         try:
-            yield
+            yield RunFolder(name, path, read_options(path))
         finally:
-            _remove_unused_inputs(run)
+            _remove_unused_inputs(path)
 
 
 def save_inputs(spec: FitSpec, options: FitOptions) -> None:

@@ -6,7 +6,7 @@ home folder, so they never travel with a run.
 """
 
 import os
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from importlib.util import find_spec
 from pathlib import Path
@@ -160,8 +160,15 @@ def trust_own_plugin(run: Path, source: str) -> None:
         _grant("own plug-in", _real(source))
 
 
-def refresh_own_plugins(sources: Iterable[str]) -> None:
-    """Approve the current code of the user's own plug-ins, so that they still run after the project has been moved."""
+def approve_plugins(run: Path, sources: Sequence[str], are_named: bool) -> None:
+    """Trust the plug-ins of a fit if the user has just named them. Otherwise, ``check_plugins``."""
+    if are_named:
+        for source in sources:
+            trust_own_plugin(run, source)
+        return
+
+    check_plugins(run, sources)
+    # The current code of the user's own plug-ins should still run after the project has been moved.
     for source in sources:
         if _is_granted("own plug-in", _real(source)):
             trust_code(source)

@@ -10,7 +10,7 @@ from small_fit import write_clips
 
 from flowdistill import DataWarning, UserError, fit
 from flowdistill.fitting.arguments import merge_options
-from flowdistill.fitting.run_folder import open_run
+from flowdistill.fitting.run_folder import RunFolder, open_run, updating
 from flowdistill.runs.options import FitOptions, read_options, write_options
 from flowdistill.runs.spec import FitSpec
 
@@ -195,15 +195,16 @@ def test_every_row_of_a_dataframe_needs_a_video() -> None:
 
 def test_a_top_level_folder_is_not_searched_for_the_videos_of_a_dataframe(tmp_path: Path) -> None:
     table = pd.DataFrame({"path": ["/home/ann/a.mp4", "/home/bob/b.mp4"], "label": ["a", "b"]})
-    assert merge_options(tmp_path / "run", table, {}, (), force=False).videos is None
+    assert merge_options(RunFolder(Path("run"), tmp_path / "run", None), table, {}, (), force=False).videos is None
 
 
 def test_new_labels_keep_the_video_folder_unless_they_specify_another(tmp_path: Path) -> None:
     def video_folder(labels: object, reset: tuple[str, ...] = ()) -> str | None:
-        return merge_options(tmp_path / "run", labels, {}, reset, force=False).videos
+        with updating(tmp_path / "run") as run:
+            return merge_options(run, labels, {}, reset, force=False).videos
 
     clips = (tmp_path / "clips").as_posix()
     write_options(tmp_path / "run", FitOptions(labels=str(tmp_path / "gone.csv"), videos=clips))
-    assert video_folder("run", reset=("folds", "window")) == video_folder("new.csv") == clips
-    assert video_folder("clips") is video_folder("run", reset=("videos",)) is None
+    assert video_folder(None, reset=("folds", "window")) == video_folder("new.csv") == clips
+    assert video_folder("clips") is video_folder(None, reset=("videos",)) is None
     assert video_folder(pd.DataFrame({"path": ["clips/fall/fall00x.mp4"], "label": "a"})) == f"{clips}/fall"

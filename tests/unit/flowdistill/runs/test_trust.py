@@ -56,7 +56,7 @@ def test_a_plugin_that_the_user_named_can_be_edited_and_moved(tmp_path: Path) ->
     run, plugin = run_with_plugin(tmp_path / "project")
     trust.trust_own_plugin(run, str(plugin))
     plugin.write_text("import os")
-    trust.refresh_own_plugins(run_plugins(run))
+    trust.approve_plugins(run, run_plugins(run), are_named=False)
 
     moved = Path(shutil.move(tmp_path / "project", tmp_path / "moved"))
     assert run_plugins(moved / "run") == [str(moved / "plugin.py")]
