@@ -199,8 +199,7 @@ def fit_timelines(spec: FitSpec, labels: EventLabels) -> FittedEvents:
     config, tensors = assemble_model(
         spec, models[splits.final], decoder.fusion, store, steps.classes, thresholds, extra
     )
-    changes = {"window": labels.window, "point_classes": steps.point_classes, "training_clips": {}}
-    config = EventConfig(**dict(config) | changes)
+    config = EventConfig(**dict(config) | {"window": labels.window, "point_classes": steps.point_classes})
     tensors |= decoder.tensors()
 
     comparisons = _comparisons(steps, splits, timelines)

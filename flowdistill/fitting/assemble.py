@@ -89,7 +89,6 @@ def assemble_model(
         int8=options.int8,
         window=float(np.median(durations)),
         fps=float(np.median(rates)),
-        aspect_ratios=tuple(sorted({round(ratio, 2) for ratio in aspect_ratios} - {0})),
         training_clips=training_clips,
         thresholds=thresholds,
     )

@@ -377,15 +377,7 @@ class ViewAdapter(Adapter):
     @cached_property
     def limits(self) -> Limits:
         """The durations, frame rates and shapes outside of which a video is flagged."""
-        config = self.config
-        # Without recorded ranges, only the medians and the distinct shapes are known.
-        clips = {
-            "seconds": Range(config.window / 2, config.window, config.window * 2),
-            "fps": Range(config.fps, config.fps, config.fps),
-        }
-        if config.aspect_ratios:
-            clips["aspect_ratio"] = Range(*np.percentile(config.aspect_ratios, [0, 50, 100]).tolist())
-        return _limits({**clips, **self.training_clips}, 0.5 / PAIR_SECONDS, span=None, is_squeezed=True)
+        return _limits(self.training_clips, 0.5 / PAIR_SECONDS, span=None, is_squeezed=True)
 
     def window(self, fps: float) -> float:
         """Return the duration of a typical training video, but at least that of two frames."""

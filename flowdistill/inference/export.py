@@ -385,7 +385,7 @@ def _describe_experiment(adapter: ClipAdapter, weights: LoadedWeights) -> dict[s
 
     return {
         "spec": spec,
-        "version": code_label(provenance) if isinstance(provenance.get("code"), dict) else provenance.get("version"),
+        "version": code_label(provenance) if "code" in provenance else None,
         "manifest": next((digest for name, digest in inputs.items() if name.startswith("manifests/")), None),
         "sampling": metadata["config"]["sampling"],
         "protocol": adapter.protocol(),

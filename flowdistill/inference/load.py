@@ -30,7 +30,7 @@ from pipeline_lib.config.inference import EnsembleConfig
 from pipeline_lib.config.models import ModelConfig
 from pipeline_lib.config.registry import plugin_modules
 from pipeline_lib.evaluation.evaluate import load_trained
-from pipeline_lib.loading.training_clips import PROPERTIES, Range, TrainingClips, summarize_manifest
+from pipeline_lib.loading.training_clips import Range
 from pipeline_lib.models.base import VideoNetwork
 from pipeline_lib.models.build import build_model
 from pipeline_lib.models.initialize import initialize
@@ -124,31 +124,16 @@ def _load_network(path: Path, device: str, num_threads: int, evaluation: Path | 
         raise UserError(f"{path} does not record its frame format. Train the model again.")
     _check_model_plugin(config.model.name)
 
-    training_clips = _training_clips(weights)
-    is_changed = training_clips.keys() != weights.metadata.get("training_clips", {}).keys()
-    weights.metadata["training_clips"] = training_clips
-
     # Changing an experiment's protocols does not rewrite its weights.
     evaluation = evaluation or main_evaluation(weights.evaluations(), config.protocol)
     protocol = protocol_of(evaluation) if evaluation and config.task == "classification" else None
     if protocol and protocol != config.protocol:
         trained = replace(trained, config=config.model_copy(update={"protocol": protocol}))
         weights.metadata["config"]["protocol"] = protocol.model_dump(mode="json")
-        is_changed = True
-    if is_changed:
         weights = weights._replace(content=serialize_weights(safetensors.torch.load(weights.content), weights.metadata))
+
+    training_clips = {name: Range(*values) for name, values in weights.metadata.get("training_clips", {}).items()}
     return Predictor(ClipAdapter(trained, num_threads, training_clips), num_threads, weights)
-
-
-def _training_clips(weights: LoadedWeights) -> TrainingClips:
-    """Read the ranges of a network's training clips. Those that its file lacks are taken from the manifest."""
-    ranges = {name: Range(*values) for name, values in weights.metadata.get("training_clips", {}).items()}
-    layout = Layout.above(weights.path)
-    spec = weights.metadata.get("specification", {})
-    if ranges.keys() >= set(PROPERTIES) or layout is None or "dataset" not in spec:
-        return ranges
-    manifest = layout.manifest(spec["dataset"])
-    return summarize_manifest(manifest, spec.get("split", 1)) | ranges if manifest.is_file() else ranges
 
 
 def _load_ensemble(evaluation: Path, device: str, num_threads: int) -> EnsemblePredictor:

@@ -244,8 +244,6 @@ class FusedConfig(Section):
     """The seconds of video that the model saw at once in training, which is the median duration of the clips."""
     fps: float = 25.0
     """The median frame rate of the training videos, after resampling."""
-    aspect_ratios: tuple[float, ...] = ()
-    """The distinct ratios of width to height among the training videos."""
     training_clips: dict[str, tuple[float, float, float]] = {}
     """The result of ``pipeline_lib.loading.training_clips.summarize_clips``."""
     thresholds: tuple[float, ...] | None = None

@@ -133,10 +133,8 @@ class InferenceConfig(Section):
                 "checkpoint with `flowdistill weights import`."
             )
 
-        # Up to format version 4, the rates of the training videos were recorded too.
-        values = {key: value for key, value in metadata["config"].items() if key not in ("fps", "fps_range")}
         try:
-            config = parsed(cls, values, "config")
+            config = parsed(cls, metadata["config"], "config")
             if config.model.name in NETWORKS:
                 config._check_names()
         except UserError as error:

@@ -159,12 +159,6 @@ class LabelTable:
                 raise UserError(f"{path} has several columns called {name}. Number them, as in label_1, label_2.")
 
         self.columns = _select_columns(path, names, roles, mapping, notes)
-        if "region" in names and "region" not in self.columns.values():
-            raise UserError(
-                f"{path} has a column `region`, but a label always applies to the whole frame. Crop each region into a "
-                "video of its own, and list those videos. If the column means something else, rename it."
-            )
-
         self.units = self._time_units()
         self._label_columns = [self.columns["label"]] if "label" in self.columns else []
         chosen = [name for name in header if name in classes and name.lower() not in self.columns.values()]

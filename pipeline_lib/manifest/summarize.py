@@ -120,12 +120,7 @@ _MAX_WIDTH = 120
 
 def read_findings(folder: Path) -> list[Finding]:
     """Return the findings of the manifest in ``manifests/{dataset}``, the most important first."""
-    findings = []
-    for entry in read_summary(folder / SUMMARY).findings:
-        # An update does not rebuild a manifest whose videos are unchanged, so it may have fields that are gone.
-        fields = {key: value for key, value in entry.items() if key in Finding.__annotations__}
-        findings.append(Finding(**fields))
-    return sort_findings(findings)
+    return sort_findings([Finding(**entry) for entry in read_summary(folder / SUMMARY).findings])
 
 
 def with_details_command(finding: Finding, folder: Path) -> Finding:

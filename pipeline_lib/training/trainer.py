@@ -341,12 +341,11 @@ class Trainer:
         self._load_weights(state)
         self.optimizer.load_state_dict(state["optimizer"])
         # The state is empty if the checkpoint comes from a device that did not train in float16.
-        if state.get("scaler"):
+        if state["scaler"]:
             self.scaler.load_state_dict(state["scaler"])
         self.metrics.restore(state["metrics"])
         self.policy.restore(state["saving"])
-        if "collapse" in state:
-            self.collapse.restore(state["collapse"])
+        self.collapse.restore(state["collapse"])
         self.skipped.count = state["skipped"]
         self._start_time -= state["elapsed"]
         self._cpu_origin -= state["cpu_seconds"]

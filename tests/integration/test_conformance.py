@@ -29,7 +29,6 @@ from small_fit import CLASSES, flowdistill, square_frames, write_video
 from flowdistill import Predictor, UserError, load_model
 from flowdistill.__main__ import main
 from flowdistill.runs.distill_folder import DistillFolder
-from pipeline_lib.models.io import load_weights, save_weights
 from pipeline_lib.tasks.classification.scores import ScoreFile
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]
@@ -427,18 +426,6 @@ def test_a_copy_of_the_weights_keeps_its_limits_and_is_refused_if_damaged(model:
     copy.write_bytes(content)
     with pytest.raises(UserError, match="copy"):
         load_model(copy)
-
-
-def test_weights_without_ranges_take_them_from_the_manifest_and_export_them(project: Path, footage: Path) -> None:
-    shutil.copytree(project / "d3d/output", "output")
-    path = Path("output/experiments/distill_mine_two_phase/1-0/weights.safetensors")
-    tensors, metadata = load_weights(path)
-    save_weights(path, tensors, {key: metadata[key] for key in ("config", "specification")})
-
-    load_model("distill_mine_two_phase").export("export", onnx=False, pytorch=False)
-    exported = load_model("export")
-    for reason in UNSUITABLE:
-        assert exported.predict(footage / f"{reason}.mp4").warning.startswith(reason)
 
 
 def test_distill_notices_an_export_of_earlier_weights(project: Path) -> None:

@@ -231,7 +231,6 @@ def test_point_events_are_read(video_folder: Path) -> None:
         ("take,label,start,end short,a,1,3", "--columns path="),
         ("path,label,start,end,group short.mp4,a,1,3,x short.mp4,a,4,6,y", "x, y"),
         ("path,label,start,end,Rater short.mp4,a,1,3,Ann short.mp4,a,2,4,Ben", "Ann and Ben"),
-        ("path,label,start,end,region short.mp4,a,1,3,left", "`region`"),
         ("path,label,frame short.mp4,a,1 short.mp4,b,2", "one row per frame"),
         ("path,label,time short.mp4,a,1 short.mp4,b,2", "one row per frame"),
         ("path,label,start,end C:/monday/short.mp4,a,1,3 C:/tuesday/short.mp4,a,4,6", "both lead to"),

@@ -83,7 +83,7 @@ def test_every_decodable_recording_is_predicted_and_an_unrelated_one_is_flagged(
 
 def test_the_model_stores_only_the_features_that_it_uses(fitted: FittedEvents) -> None:
     assert (fitted.results.score, fitted.results.threshold_weights) == (1, {"a": 0, "b": 0})
-    assert (fitted.config.features, fitted.config.thresholds, fitted.config.aspect_ratios) == ((FEATURE,), None, ())
+    assert (fitted.config.features, fitted.config.thresholds) == ((FEATURE,), None)
 
 
 @pytest.mark.usefixtures("no_report")

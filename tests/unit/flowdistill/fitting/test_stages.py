@@ -63,7 +63,8 @@ def test_the_evaluation_and_the_report_of_a_clip_model_are_consistent(tmp_path):
     mistake = second.predictions.iloc[-1]
     prediction = model.predict(mistake["video"])
     assert prediction.probabilities[1] == pytest.approx(mistake["probability_rise"], abs=2e-3)
-    assert (model.config.window, model.config.fps, model.config.aspect_ratios) == (0.8, 15, (1.33,))
+    assert (model.config.window, model.config.fps) == (0.8, 15)
+    assert model.config.training_clips["aspect_ratio"] == pytest.approx([4 / 3] * 3)
     assert [feature.output for feature in model.config.familiarity] == ["mirrored"]
     assert "start" not in second.predictions
     samples = RunFeatures(run).samples

@@ -85,21 +85,20 @@ def test_unsupported_options_are_refused(clock_model, tmp_path):
 @pytest.mark.parametrize(
     ("training", "check", "accepted", "unusual"),
     [
-        ({"window": 2.0}, "seconds", [0.7, 5.6], [0.6, 5.7]),
-        ({"training_clips": {"seconds": (1, 2, 8)}}, "seconds", [0.7, 11.2], [0.6, 11.3]),
-        ({"aspect_ratios": (1.5, 2.0)}, "aspect_ratio", [1.2, 1.7, 2.5], [1.1, 2.6]),
-        ({"fps": 9.0}, "fps", [None, 4.5, 60], [4.4]),
-        ({"fps": 60.0}, "fps", [7], [6.9]),
+        ({"seconds": (1, 2, 8)}, "seconds", [0.7, 11.2], [0.6, 11.3]),
+        ({"aspect_ratio": (1.5, 1.5, 2.0)}, "aspect_ratio", [1.2, 1.7, 2.5], [1.1, 2.6]),
+        ({"fps": (9, 9, 9)}, "fps", [None, 4.5, 60], [4.4]),
+        ({"fps": (60, 60, 60)}, "fps", [7], [6.9]),
     ],
 )
 def test_only_video_that_differs_greatly_from_training_gets_a_warning(clock_model, training, check, accepted, unusual):
-    adapter = clock_model(**training).adapter
+    adapter = clock_model(training_clips=training).adapter
     for value in accepted + unusual:
         assert bool(adapter.limits.check(VideoProperties(**{check: value}))) == (value in unusual), value
 
 
 def test_a_stream_warns_once_about_an_unusual_shape(clock_model, caplog):
-    model = clock_model(aspect_ratios=(1.5, 2.0))
+    model = clock_model(training_clips={"aspect_ratio": (1.5, 1.5, 2.0)})
     list(model.stream(np.tile(FRAMES[:32], (1, 1, 2, 1))))
     (message,) = caplog.messages
     assert re.search(r"3\.00.*2\.50", message)

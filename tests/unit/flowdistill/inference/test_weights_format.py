@@ -65,7 +65,6 @@ def test_training_keys_of_another_version_do_not_break_loading(tmp_path: Path) -
     layout = Layout(tmp_path)
     model, path = make_run(layout, SPEC), layout.weights("baseline", "1", "0")
     tensors, metadata = load_weights(path)
-    metadata["config"] |= {"fps": 25.0, "fps_range": None}
     save_weights(path, tensors, metadata | {"specification": {"renamed": {"epochs": 3}}, "added": 1})
     torch.testing.assert_close(load_replicate(layout, SPEC).network.state_dict(), model.state_dict())
     assert load_model(path).classes == CLASSES

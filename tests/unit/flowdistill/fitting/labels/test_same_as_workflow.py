@@ -119,7 +119,6 @@ def test_negatives_and_a_partly_filled_subset_column_mean_the_same() -> None:
         {"label": "annotated", "start": "0", "end": "5"},
         {"path": "clip2.mp4"},
         {"onset": "1", "offset": "2"},
-        {"region": "left"},
         {"lead_time": "2.5"},
         {"path": FILES[0], "label": "talk", "frame": "7"},
     ],
