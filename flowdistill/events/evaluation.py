@@ -13,12 +13,11 @@ from flowdistill.events.metrics import (
     edit_score,
     match_points,
     match_segments,
-    segments,
 )
 from flowdistill.events.recording import Recording, active, known
 from flowdistill.fitting.evaluation import FitEvaluation
 from flowdistill.inference.events import list_spans
-from flowdistill.inference.timeline import Timeline
+from flowdistill.inference.timeline import Timeline, segments
 from pipeline_lib.datasets.reserved_labels import BACKGROUND
 from pipeline_lib.metrics.intervals import bootstrap
 from pipeline_lib.utils.errors import TooFewLabels, counted, first_few
