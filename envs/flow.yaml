@@ -20,20 +20,20 @@ dependencies:
   - networkx==3.6.1
   - numba==0.68.1
   - numpy==2.4.6
-  - nvidia-cublas==13.4.1.3
+  - nvidia-cublas==13.4.3.11
   - nvidia-cuda-cccl==13.3.5.0.6
   - nvidia-cuda-cupti==13.2.86
   - nvidia-cuda-nvrtc==13.2.86
   - nvidia-cuda-runtime==13.2.86
-  - nvidia-cudnn-cu13==9.26.0.51
+  - nvidia-cudnn-cu13==9.28.1.4
   - nvidia-cufft==12.2.0.57
   - nvidia-cufile==1.17.1.22
   - nvidia-cusolver==12.2.0.11
   - nvidia-cusparse==12.7.10.12
-  - nvidia-cusparselt-cu13==0.8.1
-  - nvidia-nccl-cu13==2.30.7
+  - nvidia-cusparselt-cu13==0.8.1.post1
+  - nvidia-nccl-cu13==2.32.3
   - nvidia-nvjitlink==13.5.79
-  - nvidia-nvshmem-cu13==3.7.2
+  - nvidia-nvshmem-cu13==3.8.0
   - nvidia-nvtx==13.2.86
   - opencv-contrib-python-headless==5.0.0.93
   - pillow==13.0.0
@@ -42,7 +42,7 @@ dependencies:
   - pydantic_core==2.50.5
   - simplejpeg==1.9.0
   - sympy==1.14.0
-  - torch==2.15.0
+  - torch==2.16.0
   - torchvision==0.29.2
   - tqdm==4.70.2
   - triton==3.9.0

@@ -8,7 +8,7 @@ dependencies:
   - MarkupSafe==3.0.4
   - PyYAML==6.0.5
   - annotated-types==0.9.0
-  - av==18.1.1
+  - av==19.2.0
   - ffmpeg-python==0.2.0
   - future==1.0.0
   - h5py==3.16.0

@@ -8,7 +8,7 @@ dependencies:
   - MarkupSafe==3.0.4
   - PyYAML==6.0.5
   - annotated-types==0.9.0
-  - av==18.1.1
+  - av==19.2.0
   - contourpy==1.3.3
   - cuda-bindings==13.5.1
   - cuda-pathfinder==1.10.2
@@ -23,20 +23,20 @@ dependencies:
   - mpmath==1.3.0
   - networkx==3.6.1
   - numpy==2.4.6
-  - nvidia-cublas==13.4.1.3
+  - nvidia-cublas==13.4.3.11
   - nvidia-cuda-cccl==13.3.5.0.6
   - nvidia-cuda-cupti==13.2.86
   - nvidia-cuda-nvrtc==13.2.86
   - nvidia-cuda-runtime==13.2.86
-  - nvidia-cudnn-cu13==9.26.0.51
+  - nvidia-cudnn-cu13==9.28.1.4
   - nvidia-cufft==12.2.0.57
   - nvidia-cufile==1.17.1.22
   - nvidia-cusolver==12.2.0.11
   - nvidia-cusparse==12.7.10.12
-  - nvidia-cusparselt-cu13==0.8.1
-  - nvidia-nccl-cu13==2.30.7
+  - nvidia-cusparselt-cu13==0.8.1.post1
+  - nvidia-nccl-cu13==2.32.3
   - nvidia-nvjitlink==13.5.79
-  - nvidia-nvshmem-cu13==3.7.2
+  - nvidia-nvshmem-cu13==3.8.0
   - nvidia-nvtx==13.2.86
   - opencv-contrib-python-headless==5.0.0.93
   - packaging==25.0
@@ -52,7 +52,7 @@ dependencies:
   - simplejpeg==1.9.0
   - sympy==1.14.0
   - tabulate==0.10.0
-  - torch==2.15.0
+  - torch==2.16.0
   - tqdm==4.70.2
   - triton==3.9.0
   - typing-inspection==0.4.5

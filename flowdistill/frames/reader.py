@@ -19,7 +19,7 @@ import cv2
 import numpy as np
 
 from pipeline_lib.video.frame_filters import Converter, Display, Planes, deinterlaced, to_planes
-from pipeline_lib.video.scan import StreamScan, stated_fps
+from pipeline_lib.video.scan import StreamScan, open_container, stated_fps
 from pipeline_lib.video.timing import NEAREST, FrameRate, VideoError, main_stream, measure_timing
 
 TimedFrame: TypeAlias = tuple[float, av.VideoFrame]
@@ -400,7 +400,7 @@ class Reader:
 def open_video(path: str) -> Reader:
     """Open a video file that you trust."""
     # A playlist must not make the reader open a network connection.
-    open_file = partial(av.open, path, "r", options={"protocol_whitelist": "file"}, metadata_errors="replace")
+    open_file = partial(open_container, path, {"protocol_whitelist": "file"})
     with open_file() as container:
         # Only 16-bit video is decoded here, to find the bits that it uses.
         scan = StreamScan(container, Path(path), decodes_all=False)

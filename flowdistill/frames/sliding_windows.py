@@ -19,7 +19,7 @@ from pipeline_lib.config.data import FrameFormat
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.video.decode import DecodingOptions, decode_video
 from pipeline_lib.video.probe import READING_OPTIONS, is_transient
-from pipeline_lib.video.scan import StreamScan
+from pipeline_lib.video.scan import StreamScan, open_container
 from pipeline_lib.video.timing import main_stream
 
 logger = logging.getLogger(__name__)
@@ -88,7 +88,7 @@ class VideoReader:
         try:
             with (
                 local_video(self.path) as file,
-                av.open(f"file:{file}", options=READING_OPTIONS, metadata_errors="replace") as container,
+                open_container(f"file:{file}", READING_OPTIONS) as container,
             ):
                 yield container, file
         except av.FFmpegError as error:

@@ -14,10 +14,8 @@ PACKAGES = (
     ("scipy", "scipy", "1.14"),
     ("simplejpeg", "simplejpeg", "1.8"),
 )
-# PyAV 19 has changed the arguments of `av.open`.
-UNSUPPORTED_AV = "19"
 _MINIMUMS = " ".join(f'"{package}>={version}"' for _, package, version in PACKAGES)
-INSTALL_COMMAND = f'pip install {_MINIMUMS} "av<{UNSUPPORTED_AV}"'
+INSTALL_COMMAND = f"pip install {_MINIMUMS}"
 
 
 def _numbers(version: str) -> "list[int]":
@@ -25,7 +23,7 @@ def _numbers(version: str) -> "list[int]":
 
 
 def check_requirements() -> None:
-    """Exit with one message if Python or a package is too old, or if a package is too new or missing."""
+    """Exit with one message if Python or a package is too old, or if a package is missing."""
     if sys.version_info < MIN_PYTHON:
         sys.exit(f"This model needs Python {MIN_PYTHON[0]}.{MIN_PYTHON[1]} or newer, not {sys.version.split()[0]}.")
 
@@ -38,7 +36,5 @@ def check_requirements() -> None:
             continue
         if _numbers(version) < _numbers(minimum):
             problems.append(f"{package} {version} is older than {minimum}")
-        elif module == "av" and _numbers(version) >= _numbers(UNSUPPORTED_AV):
-            problems.append(f"{package} {version} is too new")
     if problems:
         sys.exit(f"This model cannot run: {'; '.join(problems)}. Run: {INSTALL_COMMAND}")

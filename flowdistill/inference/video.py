@@ -46,7 +46,7 @@ from pipeline_lib.utils.storage import as_path
 from pipeline_lib.video.corruption import TAIL_BYTES
 from pipeline_lib.video.ffmpeg import FORMATS, PROTOCOLS
 from pipeline_lib.video.in_memory import JpegVideo
-from pipeline_lib.video.scan import StreamScan
+from pipeline_lib.video.scan import StreamScan, open_container
 from pipeline_lib.video.timing import FrameRate, VideoError
 
 logger = logging.getLogger(__name__)
@@ -280,7 +280,7 @@ def _open_pipe(source: Any) -> Iterator[_Connection]:
     pipe = _StreamInput(source)
     options = {"protocol_whitelist": PROTOCOLS, "format_whitelist": FORMATS}
     try:
-        container = av.open(pipe, "r", options=options, metadata_errors="replace")
+        container = open_container(pipe, options)
         connection = _Connection(container, MAX_MPEG_GAP_SECONDS, pipe.tail)
     except (av.FFmpegError, VideoError):
         # A copied stream would lose its rotation, and NUT would lose the color space.
@@ -314,7 +314,7 @@ def _open_camera(address: str) -> _Connection:
     try:
         if device:
             address, container_format, options = find_webcam(int(device[1]), _list_cameras)
-        container = av.open(address, "r", container_format, options=options, timeout=_CAMERA_TIMEOUT_SECONDS)
+        container = open_container(address, options, format=container_format, timeout=_CAMERA_TIMEOUT_SECONDS)
         # A longer pause would have ended the connection, so a larger jump is a reset of the camera's clock.
         return _Connection(container, max_jump=2 * _CAMERA_TIMEOUT_SECONDS)
     except (av.FFmpegError, FileNotFoundError) as error:

@@ -39,6 +39,7 @@ from pipeline_lib.config.motions import RAFTParameters
 from pipeline_lib.models.pretrained.torchvision_weights import fetch
 from pipeline_lib.motion.base import MotionMethod, pair_indices
 from pipeline_lib.utils.errors import UserError
+from pipeline_lib.utils.torch_files import load_torch_file
 
 logger = logging.getLogger(__name__)
 
@@ -95,7 +96,7 @@ def load_weights(network: torch.nn.Module, parameters: RAFTParameters) -> str:
         raise UserError(f"{path} has the SHA-256 {digest}, not {parameters.sha256}: download it again")
 
     try:
-        state = torch.load(path, map_location="cpu", weights_only=True)
+        state = load_torch_file(path)
     except Exception as error:
         raise UserError(f"{path} is not a PyTorch state dictionary ({type(error).__name__})") from error
 

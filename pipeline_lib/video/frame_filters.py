@@ -154,9 +154,11 @@ def to_planes(frame: av.VideoFrame) -> Planes:
     return planes[0], planes[1], planes[2]
 
 
-def _scaling_flags(short_side: int) -> str:
+def _scaling_options(short_side: int) -> str:
     # The fast path of swscale darkens frames that it shrinks a lot.
-    return "bicubic" if short_side >= 64 else "bicubic+accurate_rnd+full_chroma_int"
+    flags = "bicubic" if short_side >= 64 else "bicubic+accurate_rnd+full_chroma_int"
+    # FFmpeg 9.1 follows a video's own chroma location, whereas the ffmpeg of the frames stage assumes the center.
+    return f"flags={flags}:in_chroma_loc=center:out_chroma_loc=center"
 
 
 class Display:
@@ -194,7 +196,7 @@ class Display:
 
         The levels are smoothed over the previous frames, so each video or clip needs a new function.
         """
-        to_yuv = f"flags={_scaling_flags(short_side)}:out_color_matrix=bt601"
+        to_yuv = f"{_scaling_options(short_side)}:out_color_matrix=bt601"
         if self._is_full_range:
             # The frames stage has a single filter graph, in which FFmpeg keeps the range of the source.
             to_yuv += ":out_range=pc"
@@ -214,7 +216,7 @@ class Display:
 
         divisor = max(min(self.size), short_side)
         width, height = (short_side if square else int(side * short_side / divisor + 0.5) for side in self.size)
-        scale = f"w={width}:h={height}:flags={_scaling_flags(short_side)}"
+        scale = f"w={width}:h={height}:{_scaling_options(short_side)}"
         to_yuv: list[_Filter] = [("scale", f"{scale}:out_color_matrix=bt601"), ("format", "yuv420p")]
         if not self._is_hdr and not keep_bits:
             return _Graph(filters + to_yuv)

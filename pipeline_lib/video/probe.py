@@ -29,7 +29,7 @@ from pipeline_lib.video.content import (
 )
 from pipeline_lib.video.corruption import is_mp4, mp4_boxes, read_head
 from pipeline_lib.video.ffmpeg import FORMATS, PROTOCOLS, SQUARE_TOLERANCE, START_OFFSET_KEY
-from pipeline_lib.video.scan import StreamScan, first_line, has_16_bits
+from pipeline_lib.video.scan import StreamScan, first_line, has_16_bits, open_container
 from pipeline_lib.video.signatures import SignatureBuilder
 from pipeline_lib.video.timing import (
     THUMBNAIL_SIDE,
@@ -211,7 +211,7 @@ def _read_image(image: Path) -> av.VideoFrame:
     if data.startswith(JPEG_START):
         return av.VideoFrame.from_ndarray(simplejpeg.decode_jpeg(data, colorspace="GRAY")[..., 0], format="gray")
     # Open from memory, because libavformat treats % in an image path as a pattern.
-    with av.open(io.BytesIO(data), "r", options=READING_OPTIONS) as container:
+    with open_container(io.BytesIO(data), READING_OPTIONS) as container:
         return next(container.decode(video=0))
 
 
@@ -273,7 +273,7 @@ def _probe_video(path: Path, decode: bool, stats: _FrameStats) -> Probe:
     head = read_head(path)
     try:
         # The file: prefix stops names like "a:b.mp4" or "-x.mp4" from being parsed as a protocol or an option.
-        container = av.open(f"file:{path}", options=READING_OPTIONS, metadata_errors="replace")
+        container = open_container(f"file:{path}", READING_OPTIONS)
     except (av.FFmpegError, OSError, ValueError, MemoryError) as error:
         return Probe(problem=_why_unopened(path, head, error), transient=is_transient(error, path))
     with container:

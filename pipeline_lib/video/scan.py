@@ -13,7 +13,7 @@ from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import cast
+from typing import Any, cast
 
 import av
 import numpy as np
@@ -50,6 +50,17 @@ _TIMED_PACKETS = 128
 _JUMP_SECONDS = 10.0
 # ffmpeg declares this many frames in an AVI header that it cannot correct later, as in a pipe.
 _UNKNOWN_AVI_FRAMES = 1 << 30
+
+
+def open_container(source: Any, options: dict[str, str], **arguments: Any) -> InputContainer:
+    """Open a file, an address or a file object for reading, even if its metadata is not valid UTF-8.
+
+    ``options`` are those of libavformat, and should restrict the protocols. ``arguments`` are passed to ``av.open``.
+    """
+    # Since version 19, PyAV tolerates such metadata by itself and no longer has this argument.
+    if int(av.__version__.split(".")[0]) < 19:
+        arguments["metadata_errors"] = "replace"
+    return cast(InputContainer, av.open(source, "r", options=options, **arguments))
 
 
 def first_line(error: Exception) -> str:

@@ -18,7 +18,7 @@ import av
 import simplejpeg
 
 from pipeline_lib.video.frame_filters import Display, deinterlaced, is_hdr, to_planes
-from pipeline_lib.video.scan import StreamScan, has_16_bits
+from pipeline_lib.video.scan import StreamScan, has_16_bits, open_container
 from pipeline_lib.video.timing import NEAREST, VideoError, count_unused_bits, stored_fps
 
 # Nine hours at 30 fps, as in the frames stage.
@@ -106,7 +106,7 @@ def decode_once(
         VideoError: If no frame decodes, or the timestamps have a gap that is too long to fill.
         av.FFmpegError: If the file cannot be opened, or its frames cannot be converted.
     """
-    open_file = partial(av.open, f"file:{path}", "r", options=options, metadata_errors="replace")
+    open_file = partial(open_container, f"file:{path}", options)
     with open_file() as container:
         scan = StreamScan(container, path)
         frames = scan.frames()

@@ -1,11 +1,10 @@
 """Import third-party pretrained checkpoints for fine-tuning and inference, without executing their code.
 
-PyTorch files are loaded with ``weights_only=True`` and npz files with ``allow_pickle=False``. PySlowFast's Caffe2
+PyTorch files are loaded with ``load_torch_file`` and npz files with ``allow_pickle=False``. PySlowFast's Caffe2
 pickles go through a restricted unpickler that accepts only arrays and containers. safetensors files and
 TensorFlow checkpoints hold no code.
 """
 
-import io
 import pickle
 import re
 import zipfile
@@ -37,6 +36,7 @@ from pipeline_lib.models.pretrained.sources import SOURCES, Source, find_source
 from pipeline_lib.models.pretrained.tensorflow_checkpoint import read_variables
 from pipeline_lib.utils.errors import UserError, first_few
 from pipeline_lib.utils.safe_load import ArraysUnpickler
+from pipeline_lib.utils.torch_files import load_torch_file
 
 # Keys under which common training frameworks nest the state dict.
 NESTED = ("state_dict", "model_state", "model_state_dict", "model", "blobs")
@@ -90,7 +90,7 @@ def read_checkpoint(path: Path) -> dict[str, Tensor]:
         raise
     except pickle.UnpicklingError as error:
         # Do not relay torch's message, which starts by suggesting an unsafe load.
-        match = re.search(r"GLOBAL (\S+)", str(error))
+        match = re.search(r"(?:GLOBAL|it names) ([\w.]+)", str(error))
         if match is not None:
             raise UserError(
                 f"{path} is refused: it needs the code of {match[1]}, because it holds more than tensors. Save them "
@@ -116,15 +116,15 @@ def _zip(path: Path) -> Any:
     if names and all(name.endswith(".npy") for name in names):
         with np.load(path, allow_pickle=False) as arrays:
             return dict(arrays)
-    return torch.load(path, map_location="cpu", weights_only=True)
+    return load_torch_file(path)
 
 
 def _pickle(path: Path) -> Any:
-    content = path.read_bytes()
-    first_object = ArraysUnpickler(io.BytesIO(content), encoding="latin1").load()
+    with path.open("rb") as file:
+        first_object = ArraysUnpickler(file, encoding="latin1").load()
     # torch's legacy format starts with a separately pickled magic number.
     if isinstance(first_object, int):
-        return torch.load(io.BytesIO(content), map_location="cpu", weights_only=True)
+        return load_torch_file(path)
     return first_object
 
 

@@ -7,6 +7,7 @@ import torch
 import torchvision
 
 from pipeline_lib.utils.errors import UserError
+from pipeline_lib.utils.torch_files import load_torch_file
 
 logger = logging.getLogger(__name__)
 
@@ -25,12 +26,16 @@ def fetch(model: str, name: str) -> Path:
         raise UserError(f"`weights` is {name!r}: no file of that name, and torchvision's {model} has {valid}.")
     url: str = weights[name].url
     cached = Path(torch.hub.get_dir()) / "checkpoints" / url.rpartition("/")[2]
-    if not cached.is_file():
-        logger.info(f"fetching {url}")
+    # torchvision's own `get_state_dict` would execute the code in a cached file.
     try:
-        # Loading is what checks a file that was there before.
-        weights[name].get_state_dict(progress=False, check_hash=True)
-    except (OSError, RuntimeError) as error:
+        if not cached.is_file():
+            logger.info(f"fetching {url}")
+            cached.parent.mkdir(parents=True, exist_ok=True)
+            hash_prefix = cached.stem.rpartition("-")[2]
+            torch.hub.download_url_to_file(url, str(cached), hash_prefix, progress=False)
+        load_torch_file(cached)
+    # A corrupt file can raise any exception.
+    except Exception as error:
         raise UserError(
             f"The weights {name} of {model} are not in {cached} and cannot be downloaded from {url} ({error}). "
             "Put the file there, or give its path as `weights`."

@@ -14,6 +14,7 @@ from pipeline_lib.models.pretrained.torchvision_weights import fetch
 from pipeline_lib.tasks.detection.boxes import Doubles
 from pipeline_lib.utils.device import choose_device
 from pipeline_lib.utils.errors import UserError
+from pipeline_lib.utils.torch_files import load_torch_file
 
 
 class TorchvisionModel:
@@ -30,7 +31,7 @@ class TorchvisionModel:
             raise UserError(f"proposals: `weights` names {path}, which does not exist.")
         self.digest = file_digest(path)
         try:
-            model.load_state_dict(torch.load(path, map_location="cpu", weights_only=True))
+            model.load_state_dict(load_torch_file(path))
         # A corrupt file can raise any exception.
         except Exception as error:
             reason = str(error).split("\n")[0][:200]

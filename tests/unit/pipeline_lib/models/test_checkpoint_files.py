@@ -10,7 +10,9 @@ import numpy as np
 import pytest
 import torch
 from torch import nn
+from torchvision.models.optical_flow import Raft_Small_Weights
 
+from pipeline_lib.models.pretrained import torchvision_weights
 from pipeline_lib.models.pretrained.importer import check_digest, read_checkpoint
 from pipeline_lib.utils.errors import UserError
 
@@ -80,9 +82,46 @@ def test_old_tensorflow_files_get_instructions_for_converting_to_npz(tmp_path: P
         read_checkpoint(tmp_path / "absent.pth")
 
 
-def test_legacy_torch_files_are_read(tmp_path: Path) -> None:
-    (tmp_path / "old.pth").write_bytes(saved({"w": torch.arange(3.0)}, _use_new_zipfile_serialization=False))
-    assert read_checkpoint(tmp_path / "old.pth")["w"].tolist() == [0, 1, 2]
+@pytest.mark.parametrize(
+    "dtype", [torch.float64, torch.float32, torch.float16, torch.bfloat16, torch.int64, torch.bool]
+)
+def test_legacy_torch_files_are_read(dtype: torch.dtype, tmp_path: Path) -> None:
+    values = (torch.arange(24) % 5).reshape(2, 3, 4).to(dtype)
+    state = {
+        "whole": values,
+        "view": values.permute(2, 0, 1)[1:, :, ::2],
+        "scalar": torch.tensor(7),
+        "empty": torch.zeros(0, 3),
+        "parameter": nn.Parameter(torch.rand(2)),
+    }
+    state |= nn.BatchNorm1d(2).state_dict(prefix="norm.")
+    checkpoint = {"epoch": 3, "best": np.float64(0.5), "state_dict": state}
+    (tmp_path / "old.pth").write_bytes(saved(checkpoint, _use_new_zipfile_serialization=False))
+    torch.testing.assert_close(read_checkpoint(tmp_path / "old.pth"), state, rtol=0, atol=0)
+
+
+def test_a_legacy_tensor_cannot_reach_beyond_its_storage(tmp_path: Path) -> None:
+    content = saved({"w": torch.zeros(77)[:66]}, _use_new_zipfile_serialization=False)
+    shape = pickle.BININT1 + bytes([66]) + pickle.TUPLE1
+    assert content.count(shape) == 1
+    (tmp_path / "old.pth").write_bytes(content.replace(shape, pickle.BININT1 + bytes([200]) + pickle.TUPLE1))
+    with pytest.raises(UserError, match="corrupt"):
+        read_checkpoint(tmp_path / "old.pth")
+
+
+@pytest.mark.parametrize("is_zip", [True, False])
+def test_code_in_the_torch_hub_cache_is_not_executed(
+    is_zip: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    mark = Path("/tmp/pipeline_lib_was_here")
+    mark.unlink(missing_ok=True)
+    monkeypatch.setenv("TORCH_HOME", str(tmp_path))
+    cached = tmp_path / "hub" / "checkpoints" / Raft_Small_Weights.C_T_V2.url.rpartition("/")[2]
+    cached.parent.mkdir(parents=True)
+    cached.write_bytes(saved({"w": Malicious()}, _use_new_zipfile_serialization=is_zip))
+    with pytest.raises(UserError, match=cached.name):
+        torchvision_weights.fetch("raft_small", "C_T_V2")
+    assert not mark.exists()
 
 
 def test_the_data_parallel_prefix_is_stripped(tmp_path: Path) -> None:
@@ -98,8 +137,9 @@ def test_lightning_and_torch_compile_prefixes_are_stripped(wrappers: str, tmp_pa
     assert sorted(read_checkpoint(tmp_path / "last.ckpt")) == ["bias", "weight"]
 
 
-def test_a_pickled_module_gets_instructions_for_saving_its_state_dict(tmp_path: Path) -> None:
-    (tmp_path / "mine.pth").write_bytes(saved(nn.Linear(1, 1)))
+@pytest.mark.parametrize("is_zip", [True, False])
+def test_a_pickled_module_gets_instructions_for_saving_its_state_dict(is_zip: bool, tmp_path: Path) -> None:
+    (tmp_path / "mine.pth").write_bytes(saved(nn.Linear(1, 1), _use_new_zipfile_serialization=is_zip))
     with pytest.raises(UserError, match=r"torch\.nn\.modules\.linear\.Linear.*state_dict"):
         read_checkpoint(tmp_path / "mine.pth")
 

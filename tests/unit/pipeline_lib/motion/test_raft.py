@@ -297,7 +297,7 @@ def test_named_weights_come_from_the_hub_cache(tmp_path: Path, weights: Path, mo
     url = models.Raft_Small_Weights["C_T_V2"].url
     cached = tmp_path / "checkpoints" / url.rpartition("/")[2]
     cached.parent.mkdir()
-    state = from_original(torch.load(weights / "raft-small.pth", map_location="cpu", weights_only=True))
+    state = from_original(torch.load(weights / "raft-small.pth", map_location="cpu", weights_only=False))
     torch.save(state, cached)
     network = models.raft_small(weights=None)
     load_weights(network, RAFTParameters(model="small", weights="C_T_V2"))
@@ -309,7 +309,7 @@ def test_named_weights_come_from_the_hub_cache(tmp_path: Path, weights: Path, mo
 @pytest.mark.media
 def test_changed_weights_at_the_same_path_recompute_the_motion(planned: Any, tmp_path: Path, weights: Path) -> None:
     file = tmp_path / "mine.pth"
-    state = from_original(torch.load(weights / "raft-small.pth", map_location="cpu", weights_only=True))
+    state = from_original(torch.load(weights / "raft-small.pth", map_location="cpu", weights_only=False))
     torch.save(state, file)
     raft = {"model": "small", "weights": str(file), "iterations": 1}
     kind = {"method": "flow_edges", "parameters": {"source": "raft", "source_parameters": raft}}
