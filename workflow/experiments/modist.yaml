@@ -318,17 +318,20 @@ _ssv2: &ssv2
   recipe: modist_ssv2
   protocols: [one_view_256]
 
+_ssv2_linear: &ssv2_linear
+  <<: *ssv2
+  recipe: modist_ssv2_linear
+  objective: {name: classification, freeze_backbone: true, normalize_features: true}
+
 modist_ssv2_full:
   <<: *ssv2
   description: Fine-tuned on Something-Something V2, from modist_k400
   init_from: modist_k400
 
 modist_ssv2_linear:
-  <<: *ssv2
+  <<: *ssv2_linear
   description: Linear classifier on Something-Something V2, from modist_k400
-  overrides: {precise_bn_batches: 0}   # a frozen backbone keeps its statistics
   init_from: modist_k400
-  objective: {name: classification, freeze_backbone: true, normalize_features: true}
 
 rgb_only_ssv2_full:
   <<: *ssv2
@@ -336,11 +339,9 @@ rgb_only_ssv2_full:
   init_from: rgb_only_k400
 
 rgb_only_ssv2_linear:
-  <<: *ssv2
+  <<: *ssv2_linear
   description: Linear classifier on Something-Something V2, from rgb_only_k400
-  overrides: {precise_bn_batches: 0}   # a frozen backbone keeps its statistics
   init_from: rgb_only_k400
-  objective: {name: classification, freeze_backbone: true, normalize_features: true}
 
 scratch_ssv2_full:
   <<: *ssv2
@@ -373,11 +374,9 @@ supervised_ssv2_full:
   init_from: supervised_k400
 
 supervised_ssv2_linear:
-  <<: *ssv2
+  <<: *ssv2_linear
   description: Linear classifier on Something-Something V2, from supervised_k400
-  overrides: {precise_bn_batches: 0}   # a frozen backbone keeps its statistics
   init_from: supervised_k400
-  objective: {name: classification, freeze_backbone: true, normalize_features: true}
 
 # Table 6: full fine-tuning on a fraction of UCF101. The number of steps is scaled by that fraction, with a minimum of
 # 3,000.

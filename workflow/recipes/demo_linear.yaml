@@ -1,6 +1,6 @@
 # yaml-language-server: $schema=../schemas/recipe.json
-source: "Chosen for the synthetic set on two CPU cores: a linear classifier on frozen features."
-optimizer: {name: sgd, momentum: 0.9, weight_decay: 0.0}
+source: "The linear probe of modist_linear.yaml, shortened for the synthetic set on two CPU cores."
+optimizer: {name: sgd, momentum: 0.9, nesterov: true, weight_decay: 0.0}
 schedule: {name: cosine, lr: 0.1}
 steps: 300
 global_batch_size: 32

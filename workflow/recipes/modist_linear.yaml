@@ -7,6 +7,7 @@ optimizer: {name: sgd, momentum: 0.9, nesterov: true, weight_decay: 0.0}   # Nes
 # The release applies a learning rate of 32 to the raw features of its own checkpoint, and CVRL to L2-normalized ones.
 # That rate depends on the scale of the features, which another pretraining does not share. This one is for standardized
 # features (`normalize_features`), and was chosen on the demo's training videos (benchmarks/linear_probe.py checks it).
+# Every linear probe uses this optimizer and schedule, without dropout.
 schedule: {name: cosine, lr: 0.1}
 steps: 7450
 global_batch_size: 256

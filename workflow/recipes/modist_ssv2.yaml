@@ -1,8 +1,7 @@
 # yaml-language-server: $schema=../schemas/recipe.json
 # Full fine-tuning on Something-Something V2, with 168,913 / 16 = 10,557 steps per epoch. The paper "mostly follows the
 # official implementation" of SlowFast (section 4.3), so unspecified settings come from
-# configs/SSv2/SLOWFAST_16x8_R50.yaml in facebookresearch/SlowFast. Linear probes set precise_bn_batches to 0, because
-# their BatchNorm statistics are frozen.
+# configs/SSv2/SLOWFAST_16x8_R50.yaml in facebookresearch/SlowFast.
 source: "MoDist, section 4.3: 16×8, batch 16 over 8 GPUs, 22 epochs, 0.03, ÷ 10 at 14 and 18, warm-up 0.19 epochs from 1e-4; all else: SlowFast's SSv2 configuration"
 optimizer:
   name: sgd

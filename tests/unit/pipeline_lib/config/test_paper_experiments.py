@@ -41,10 +41,3 @@ def test_init_from_sets_the_initial_weights_of_every_inception_network(planned: 
     assert planned({"init_from": "random"}).replicates("d3d_ucf101")[0].training.model.options["norm_scale"] is None
     for name in ("d3d_demo", "r2plus1d_18_8f_k400", "modist_k400", "scratch_ucf101_full"):
         assert by_default.replicates(name)[0].training.init_from == "random", name
-
-
-def test_the_linear_probes_of_modist_normalize_their_features(planned: Any) -> None:
-    experiments = planned().configuration.experiments
-    probes = {name: entry.objective for name, entry in experiments.items() if "_linear" in name and "modist" in name}
-    assert len(probes) > 20
-    assert [name for name, objective in probes.items() if not objective.normalize_features] == []

@@ -123,7 +123,7 @@ def test_clip_shapes_and_frame_rates_match_the_papers():
             assert (sampling.resize, sampling.short_side, sampling.crop) == ((128, 171), None, 112), path.stem
         elif path.stem.startswith(("s3dg", "d3d", "mini_", "something_")):
             assert (sampling.resize, sampling.short_side, sampling.crop) == ((256, 256), None, 224), path.stem
-        elif path.stem == "modist_ssv2":
+        elif path.stem.startswith("modist_ssv2"):
             assert (sampling.spacing, sampling.num_frames, sampling.flip) == ("segments", 16, False)
         elif path.stem.startswith(("modist", "slow_r50")):
             assert (sampling.fps, sampling.pad_mode) == (30.0, "clamp"), path.stem
