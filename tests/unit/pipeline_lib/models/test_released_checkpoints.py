@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
+import pandas as pd
 import pytest
 import torch
 from loopback_server import Resource, loopback_server
@@ -22,6 +23,7 @@ from pipeline_lib.config.experiments import checkpoint_file
 from pipeline_lib.config.models import ModelConfig
 from pipeline_lib.models.io import load_weights
 from pipeline_lib.models.pretrained.importer import (
+    classes,
     convert,
     convert_file,
     find_published_model,
@@ -158,7 +160,15 @@ def test_deepminds_i3d_is_downloaded_and_imported(
     with loopback_server(files) as server:
         monkeypatch.setitem(SOURCES, source, replace(SOURCES[source], url=f"{server.url}/{name}/model.ckpt.index"))
         assert main(["weights", "import", source, "--root", str(tmp_path)]) == 0
-    assert_imported(load_weights(tmp_path / "imported" / f"{source}.safetensors")[0], expected)
+    state, metadata = load_weights(tmp_path / "imported" / f"{source}.safetensors")
+    assert_imported(state, expected)
+    assert len(metadata["config"]["classes"]) == num_classes
+
+
+@pytest.mark.parametrize("name", [name for name in SOURCES if name.endswith(("600", "600_rgb", "600_flow"))])
+def test_weights_for_kinetics600_have_its_class_names(name: str, media: Path) -> None:
+    official = pd.read_csv(media / "annotations/kinetics-600_val.csv")
+    assert classes(SOURCES[name]) == sorted(set(official["label"]))
 
 
 @pytest.mark.slow
