@@ -4,10 +4,14 @@ Users can override any value of the built-in experiments, after which results ar
 Each experiment and its dependencies are therefore diffed key by key against the built-in configuration.
 """
 
+import re
+from pathlib import Path
 from typing import Any
 
-from pipeline_lib.config.base import flatten
+from pipeline_lib.config.base import flatten, non_default
+from pipeline_lib.config.data import DatasetConfig
 from pipeline_lib.config.experiments import IMAGENET, RANDOM, Experiment
+from pipeline_lib.config.proposals import BoxFile
 from pipeline_lib.config.root import Config
 from pipeline_lib.planning.replicate import Replicate, with_sources
 
@@ -78,9 +82,37 @@ def settings(replicate: Replicate) -> dict[str, Any]:
         "flow_init_from": experiment.flow_init_from,
     }
 
+    if configuration.datasets[experiment.dataset].format == "ava":
+        values["AVA annotations"] = _ava_version(configuration.datasets[experiment.dataset])
+    if training.objective.needs_keyframes:
+        values["training boxes"] = _describe_boxes(configuration, training.objective.learned_boxes.proposals)
+        for name in replicate.entry.protocols:
+            values[f"boxes of {name}"] = _describe_boxes(configuration, configuration.protocols[name].proposals)
+
     # An upstream replicate is compared separately, so only its name matters here.
     values["init_from"] = experiment.init_from if replicate.init_from is not None else replicate.first_weights
     return flatten(values)
+
+
+def _ava_version(dataset: DatasetConfig) -> str:
+    """Return the version of AVA's annotations, which only the names of their files state. The papers use v2.1."""
+    versions = set()
+    for subset in ("train", "validation"):
+        file_name = Path(dataset.annotations.get(subset) or "v2.1").name
+        match = re.search(r"v\d\.\d", file_name)
+        versions.add(match[0] if match else "of an unknown version")
+    return " and ".join(sorted(versions))
+
+
+def _describe_boxes(configuration: Config, name: str | None) -> str:
+    """Describe a source of proposals by its settings. A file counts by its name, wherever it is stored."""
+    if name is None:
+        return "without proposals"
+    proposals = configuration.proposals[name]
+    values = non_default(proposals)
+    if isinstance(proposals, BoxFile):
+        values["path"] = Path(proposals.path).name
+    return "from " + " ".join(str(value) for value in values.values())
 
 
 def _text(key: str, ours: Any, published: Any) -> str:

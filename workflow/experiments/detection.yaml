@@ -34,7 +34,7 @@ _ava: &ava
   model: {name: modist_r50, options: {dilated_res5: true}}
   recipe: ava
   # These box settings come from the same PySlowFast config as the schedule.
-  objective: {name: detection, endpoint: res5, training_boxes: {proposals: persons, min_score: 0.9}}
+  objective: {name: detection, endpoint: res5, training_boxes: {proposals: ava_train, min_score: 0.9}}
   protocols: [ava_boxes_slowfast]
 
 modist_ava:

@@ -39,7 +39,7 @@ protocols:
   # for the official evaluator and for PySlowFast's evaluator, which SlowFast and MoDist use.
   ava_boxes: &ava_boxes
     num_clips: all_frames
-    proposals: persons
+    proposals: ava_validation
     min_score: 0.8
     evaluator: ava
     eval_classes: [

@@ -307,7 +307,9 @@ modist_table4:
       4.3).
     - *crop
     - *stem
-    - Our linear probes standardize the features, so that they do not depend on their scale.
+    - >-
+      The paper gives no recipe for these linear probes. Ours keep the clips and the 22 epochs of fine-tuning, and are
+      otherwise trained like those on UCF101: on standardized features, without dropout, at a learning rate of 0.1.
 
 modist_table5:
   paper: MoDist
@@ -328,7 +330,8 @@ modist_table5:
   notes:
     - >-
       The detector is SlowFast's Faster R-CNN with Table 1's visual pathway as its backbone, on 8×8 clips (section 4.4).
-      The paper does not name AVA's version. Person boxes of its authors' detector can be imported (docs/detection.md).
+      The paper names neither AVA's version nor its person boxes. We assume v2.1 and the boxes that PySlowFast publishes
+      (docs/detection.md), and mark a result on any others. Boxes from a COCO detector cost an estimated 1.5 to 3 mAP.
     - *crop
     - *stem
 

@@ -28,6 +28,9 @@ s3dg_table1:
     - >-
       Section 3.3 evaluates on 250 frames for Mini-Kinetics-200 and on 64 for Something-Something. It gives no number
       for full Kinetics, where we use 250.
+    - &constant_lr
+      On Something-Something, we keep the learning rate at 0.1 for all 10,000 steps. Section 3.2 mentions a decay only
+      for Mini-Kinetics-200. If the authors decayed it here too, our accuracy is probably lower than theirs.
 
 s3dg_table2:
   paper: S3D-G
@@ -84,6 +87,7 @@ s3dg_table3:
     - >-
       The test labels are not public. To get the test accuracy, submit
       evaluations/s3dg_something/1-0/all_frames_64_unlabeled/predictions.csv to the dataset's evaluation server.
+    - *constant_lr
 
 s3dg_table4:
   paper: S3D-G
@@ -253,6 +257,7 @@ s3dg_figure4:
     - >-
       Top-heavy networks are 3D in layer K and above, and bottom-heavy networks in layer K and below. Top-heavy with K =
       0 and bottom-heavy with K = 10 are identical to I3D or S3D.
+    - *constant_lr
     - >-
       According to footnote 5, temporal convolutions in all four branches raise the accuracy from 78.4 to 78.9. We
       assume that 78.4 refers to S3D with two temporal branches, although section 4.4 reports the same value for I3D.

@@ -65,6 +65,36 @@ def test_the_data_location_is_not_a_difference(planned: Any) -> None:
     assert found(planned(overlay), planned(), "d3d_k400") == []
 
 
+COCO_BOXES = {"protocols": {"ava_boxes_slowfast": {"proposals": "persons"}}}
+
+
+def ava(version: str, **proposals: dict[str, str]) -> dict[str, Any]:
+    """Return the settings of a user who has AVA and PySlowFast's boxes in a folder of their own."""
+    annotations = {"train": f"/data/ava_train{version}.csv", "validation": f"/data/ava_val{version}.csv"}
+    published = {
+        "ava_train": {"path": "/data/ava_train_predicted_boxes.csv"},
+        "ava_validation": {"path": "/data/ava_val_predicted_boxes.csv"},
+    }
+    return {"datasets": {"ava": {"annotations": annotations}}, "proposals": published | proposals}
+
+
+@pytest.mark.parametrize(
+    ("overlay", "name", "pattern"),
+    [
+        (ava("_v2.1"), "modist_ava", ""),
+        (ava("_v2.1") | COCO_BOXES, "d3d_ava", ""),
+        (ava("_v2.2"), "d3d_ava", r".*v2\.2.*v2\.1"),
+        (ava(""), "d3d_ava", r".*unknown.*v2\.1"),
+        (ava("_v2.1") | COCO_BOXES, "modist_ava", r"(?s).*torchvision.*ava_val_predicted.*"),
+        (ava("_v2.1", ava_train={"path": "/data/mine.csv"}), "scratch_ava", r".*mine\.csv.*ava_train_predicted.*"),
+    ],
+)
+def test_other_boxes_and_annotations_of_ava_are_reported(
+    planned: Any, overlay: dict[str, Any], name: str, pattern: str
+) -> None:
+    assert re.fullmatch(pattern, "\n".join(found(planned(overlay), planned(), name)))
+
+
 def test_differences_are_inherited_from_initial_weights_teachers_and_members(planned: Any) -> None:
     overlay = {"experiments": {"teacher_k400": {"overrides": {"steps": 130_000}}}}
     plan = planned(overlay)
