@@ -161,6 +161,8 @@ def overlay(plan: Plan, tables: list[str], media: Path, folder: Path) -> dict[st
             experiments[replicate.experiment]["overrides"] = {
                 "sampling": {"crop": 32, "short_side": None, "resize": [SIDE, SIDE]}
             }
+        if entry.objective.learned_boxes.proposals:
+            experiments[replicate.experiment]["objective"] = {"training_boxes": {"proposals": None}}
         if entry.objective.name == "modist":
             experiments[replicate.experiment]["objective"] = {"bank_size": 8, "hidden_width": 16, "dimension": 8}
     return {

@@ -101,6 +101,8 @@ def partial_config(experiments: list[str], media: Path, output: Path) -> dict[st
     # AVA keeps its 60 evaluated classes, and takes its proposals from a file.
     del config["protocols"]["ava_boxes_slowfast"]
     config["proposals"] = {name: {"path": str(data / "movies/persons.csv")} for name in ("ava_train", "ava_validation")}
+    if "scratch_ava" in experiments:
+        del config["experiments"]["scratch_ava"]["objective"]
     for name in {"s3dg_ava", "s3dg_own_boxes_ucf101_24"}.intersection(experiments):
         config["experiments"][name]["objective"] = {"image_depth": 18, "image_width": 4, "image_init": "random"}
     return merged(config, {"output": str(output), "datasets": datasets, "select": experiments})
