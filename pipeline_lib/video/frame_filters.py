@@ -11,6 +11,7 @@ from functools import cache
 from typing import TypeAlias, TypeVar
 
 import av
+import av.filter
 import cv2
 import numpy as np
 

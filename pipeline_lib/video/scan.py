@@ -169,7 +169,7 @@ class StreamScan:
         if is_mp4(self._head) and self._num_declared:
             # The index leaves out the packets that an edit list makes unnecessary.
             self._num_declared = min(self._num_declared, len(self.stream.index_entries))
-        self._has_clock_jumps = bool(container.format.flags & cast("int", av.format.Flags.ts_discont.value))
+        self._has_clock_jumps = bool(container.format.flags & av.format.Flags.ts_discont.value)
         # AVI stores no presentation times, and MPEG only some.
         self._clock = "dts" if is_avi(self._head) or self._has_clock_jumps else "pts"
 
@@ -207,7 +207,7 @@ class StreamScan:
                 if packet.pts is not None and packet.time_base:
                     packet_end = (packet.pts + (packet.duration or 0)) * float(packet.time_base)
                     self._end_seconds = max(self._end_seconds, packet_end)
-                if packet.stream.index != self.stream.index:
+                if packet.stream is None or packet.stream.index != self.stream.index:
                     continue
 
                 if packet.size:
