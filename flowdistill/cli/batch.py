@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Literal
 from pydantic import BaseModel
 
 from flowdistill.cli.common import STDIN, ModelOptions
-from flowdistill.inference.batch import WRITERS, Batch, BatchRecord, Clip, RankedClass, Worker, video_of
+from flowdistill.inference.batch import WRITERS, Batch, BatchRecord, Clip, RankedClass, Worker, span_of, video_of
 from flowdistill.inference.limits import WarningSummary
 from flowdistill.inference.prediction import Prediction
 from flowdistill.inference.stream_log import append_results
@@ -30,8 +30,15 @@ from pipeline_lib.artifacts.job_status import JobStatus, publish, start_job
 from pipeline_lib.artifacts.journal import part_folder
 from pipeline_lib.artifacts.locks import artifact_lock
 from pipeline_lib.datasets.annotation_files import read_lines
-from pipeline_lib.datasets.clip_lists import Segment, read_clips
-from pipeline_lib.datasets.matching import UNKNOWN_FILES, VIDEO_SUFFIXES, FileIndex, unknown_files
+from pipeline_lib.datasets.clip_lists import Segment, is_table, read_clips
+from pipeline_lib.datasets.matching import (
+    KNOWN_SUFFIXES,
+    UNKNOWN_FILES,
+    VIDEO_SUFFIXES,
+    FileIndex,
+    split_suffix,
+    user_files,
+)
 from pipeline_lib.utils.cpu import cores
 from pipeline_lib.utils.errors import UserError, first_few
 from pipeline_lib.utils.platforms import IS_WINDOWS, forward_slashes, require_posix
@@ -69,7 +76,7 @@ def expand_videos(patterns: Iterable[str]) -> dict[str, str]:
         if path.is_dir():
             matches = [str(video) for video in sorted(map(as_path, FileIndex([pattern]).files()))]
             problem = f"the folder has no video files ({', '.join(sorted(VIDEO_SUFFIXES))})"
-            skipped = unknown_files(pattern)
+            skipped = [name for name in user_files(pattern) if split_suffix(name)[1] not in KNOWN_SUFFIXES]
             if skipped:
                 logger.warning(UNKNOWN_FILES.format(first_few(skipped)))
         elif path.suffix == ".txt" and path.is_file():
@@ -94,7 +101,7 @@ def expand_clips(patterns: Iterable[str]) -> dict[Clip, str]:
     clips: dict[Clip, str] = {}
     for pattern in patterns:
         path = as_path(pattern)
-        if path.suffix.lower() in (".csv", ".tsv") and path.is_file():
+        if is_table(path):
             clips |= dict.fromkeys(read_clips(path), "") or {pattern: "the table is empty"}
         else:
             clips.update(expand_videos([pattern]).items())
@@ -151,9 +158,8 @@ class Classify(BaseModel):
 
         def run(clip: Clip) -> BatchRecord:
             video = video_of(clip)
-            segment = (clip.start, clip.end) if isinstance(clip, Segment) else None
             prediction = predictor.predict(
-                video, num_clips=self.num_clips, num_crops=self.num_crops, segment=segment, warn=False
+                video, num_clips=self.num_clips, num_crops=self.num_crops, segment=span_of(clip), warn=False
             )
             return to_result(video, prediction, self.top)
 
@@ -176,7 +182,8 @@ class Embed(BaseModel):
 
         def run(clip: Clip) -> BatchRecord:
             video = video_of(clip)
-            return BatchRecord(video=video, features=predictor.features(video).numpy().tobytes())
+            features = predictor.features(video, segment=span_of(clip))
+            return BatchRecord(video=video, features=features.numpy().tobytes())
 
         return Worker(run, predictor.digest)
 
@@ -240,6 +247,8 @@ class Tally:
     def count(self, results: Iterable[BatchRecord]) -> Iterator[BatchRecord]:
         """Yield each result unchanged, after counting it and printing its error. Summarize the warnings at the end."""
         for result in results:
+            if result.start is not None:
+                self.warnings.unit = "segment"
             if result.problem:
                 print(f"{result.name}: {result.problem}", file=sys.stderr, flush=True)
                 self.num_failed += 1

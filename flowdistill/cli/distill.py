@@ -5,6 +5,7 @@ import math
 import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager
+from itertools import takewhile
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Literal
 
@@ -15,6 +16,7 @@ from pipeline_lib.utils.errors import UserError
 
 if TYPE_CHECKING:
     from flowdistill.runs.distill_folder import DistillFolder
+    from pipeline_lib.config.data import DatasetConfig
     from pipeline_lib.orchestration.plan import Plan
 
 logger = logging.getLogger(__name__)
@@ -29,7 +31,7 @@ def distill(
         Path,
         Argument(
             metavar="VIDEOS",
-            help="A folder of class folders, a CSV with `path` and `label`, or an earlier output folder.",
+            help="A folder of class folders, a CSV of labels or one list per subset, or an earlier output folder.",
         ),
     ],
     output: Annotated[Path | None, common.output_option("The folder for the configuration and the results.")] = None,
@@ -98,15 +100,18 @@ def distill(
     from pipeline_lib.orchestration.load_config import nested
     from pipeline_lib.orchestration.runtime.flags import read_flags
 
-    if context.args and not context.args[0].startswith("-"):
-        raise UserError(f"Unexpected argument `{context.args[0]}`. Separate several values with commas, as in 1,10.")
+    # Click cannot tell further labels from the values of Snakemake's options, so these have to come first.
+    more_labels = list(takewhile(lambda word: not word.startswith("-"), context.args))
+    for word in more_labels:
+        if not Path(word).exists():
+            raise UserError(f"There is no file `{word}`. Separate the values of an option with commas, as in 1,10.")
     if lr is not None and not 0 < lr < math.inf:
         raise UserError(f"--lr {lr:g}: expected a positive number, such as 0.001.")
-    changes, one_run_settings, forwarded = _split_options(context.args)
+    changes, one_run_settings, forwarded = _split_options(context.args[len(more_labels) :])
     check_snakemake_options(forwarded, "distill", [name for option in context.command.params for name in option.opts])
     flags = read_flags(["snakemake", *forwarded])
 
-    is_earlier_output = (source / FILE_NAME).is_file()
+    is_earlier_output = (source / FILE_NAME).is_file() and not more_labels
     if is_earlier_output and output is not None and output.resolve() != source.resolve():
         raise UserError(f"{source} is already an output folder. Leave out --output, or copy the folder first.")
     if not is_earlier_output and output is None:
@@ -114,7 +119,7 @@ def distill(
     folder = DistillFolder(output or source)
     common.check_output(folder.config_file)
     folder.remember()
-    new_source = None if is_earlier_output else source
+    sources = [] if is_earlier_output else [source, *map(Path, more_labels)]
 
     section = f"distillations.{DATASET}"
     options = {
@@ -131,7 +136,7 @@ def distill(
         "hardware.device": device,
     }
     changes += [nested(key.split("."), value) for key, value in options.items() if value is not None]
-    text = updated_config(folder, new_source, videos, changes)
+    text = updated_config(folder, sources, videos, changes)
 
     on_cluster = any(word.startswith("--profile") for word in forwarded)
     plan = _validated_plan(folder, text, on_cluster)
@@ -139,9 +144,13 @@ def distill(
         _check_checkpoint(plan)
     check_data(str(folder.path), [DATASET], plan.configuration.datasets)
     check_tables(folder, plan)
+    # Once there is a manifest, the workflow looks after lost videos, and prints the warnings even in a dry run.
+    if not plan.layout.summary(DATASET).is_file():
+        for warning in check_labels(plan.configuration.datasets[DATASET]):
+            logger.log(logging.WARNING if flags.is_dry_run else logging.DEBUG, f"warning: {warning}")
     has_test_subset = _has_test_subset(plan)
     if has_test_subset and ("distillations", DATASET, "subset") not in plan.sources.origins:
-        text = updated_config(folder, new_source, videos, [*changes, {"distillations": {DATASET: {"subset": TEST}}}])
+        text = updated_config(folder, sources, videos, [*changes, {"distillations": {DATASET: {"subset": TEST}}}])
 
     if plan.configuration.datasets[DATASET].validation_fraction == 0 and not has_test_subset:
         raise UserError(
@@ -167,6 +176,21 @@ def _initial_weights(name: str) -> str:
     is_checkpoint = path.is_file() or any(path.glob("*.index")) or Path(f"{path}.index").is_file()
     # The workflow may have kept a checkpoint that its training has deleted since an earlier call.
     return str(path if is_checkpoint or path.suffix == ".pt" else locate_network(name).absolute())
+
+
+def check_labels(dataset: "DatasetConfig") -> list[str]:
+    """Raise ``UserError`` for the labels that ``fit`` refuses, and return the warnings about them."""
+    from flowdistill.runs.distill_folder import DATASET
+    from pipeline_lib.datasets.table_paths import file_index, refuse_missing
+    from pipeline_lib.manifest.build import list_videos
+    from pipeline_lib.manifest.steps import match_files
+
+    if dataset.keep_manifest or dataset.format not in ("folder", "table"):
+        return []
+    listing, videos = list_videos(DATASET, dataset)
+    index = file_index(dataset)
+    refuse_missing(match_files(videos, index, dataset), index, listing)
+    return listing.notes.messages()
 
 
 def _has_test_subset(plan: "Plan") -> bool:

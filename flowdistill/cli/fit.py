@@ -10,7 +10,10 @@ from pipeline_lib.utils.errors import UserError
 
 
 def fit(
-    labels: Annotated[Path, Argument(help="A folder of class folders, a CSV of labels, or a run to refit.")],
+    labels: Annotated[
+        list[Path],
+        Argument(help="A folder of class folders, a CSV of labels or one list per subset, or a run to refit."),
+    ],
     output: Annotated[
         Path | None, common.output_option("The run folder, where the model and the report are saved.")
     ] = None,
@@ -60,7 +63,9 @@ def fit(
         list[str] | None, Option(metavar="OPTION", help="Reset a stored option to its default. Can be repeated.")
     ] = None,
     force: Annotated[bool, Option("--force", help="Allow a run that has a model to switch to other labels.")] = False,
-    dry_run: Annotated[bool, Option("--dry-run", "-n", help="Only read the labels and check the videos.")] = False,
+    dry_run: Annotated[
+        bool, Option("--dry-run", "-n", help="Only read the labels and check the videos. Store nothing.")
+    ] = False,
     cores: Annotated[int | None, Option(min=1, help="The number of CPU cores to use.", show_default="all")] = None,
 ) -> None:
     """Train and evaluate a model on your own clips or long recordings.

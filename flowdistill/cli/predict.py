@@ -295,11 +295,11 @@ def features(
     from flowdistill.cli.batch import Embed, Extract, expand_clips, refuse_segments, write_results
 
     files = expand_clips(videos)
-    refuse_segments(files, "features")
     if output.suffix in (".csv", ".parquet"):
         common.reject_options("one vector per video", stride=stride, flow=flow, window=window, layout=layout)
         common.check_output(output, (output.suffix,), inputs=map(Path, videos))
         return write_results(Embed(model=model), options, files, output, profile)
+    refuse_segments(files, "features -o FOLDER")
     stems = Counter(Path(str(video)).stem for video, problem in files.items() if not problem)
     for stem, count in stems.items():
         if count > 1:

@@ -10,17 +10,18 @@ from flowdistill.encoders.store import recording_footage
 from flowdistill.events.config import WindowOptions
 from flowdistill.events.recording import Recording, is_multi_label, is_partly_scored, overlaps
 from flowdistill.events.table import read_events
-from flowdistill.fitting.labels.reading import Labels, matched_videos, missing_video, open_table, table_dataset
+from flowdistill.fitting.labels.reading import Labels, matched_videos, open_table, table_dataset
 from flowdistill.inference.events import Span, subtract_spans, total_seconds
 from flowdistill.runs.options import FitOptions
 from flowdistill.runs.spec import FitSpec, Footage
 from pipeline_lib.artifacts.layout import MANIFEST
 from pipeline_lib.artifacts.tables import read_table
-from pipeline_lib.datasets.annotation_files import all_sources, raise_bad_rows
+from pipeline_lib.datasets.annotation_files import all_sources
 from pipeline_lib.datasets.class_map import ClassMap
 from pipeline_lib.datasets.matching import video_id
 from pipeline_lib.datasets.reserved_labels import BACKGROUND
 from pipeline_lib.datasets.schema import ACCEPTED, TEST, LabelNotes, ListedVideo, Listing
+from pipeline_lib.datasets.table_paths import TableIndex, table_folders
 from pipeline_lib.utils.errors import TooFewLabels, UserError, counted, first_few
 
 # The duration that a point event counts as when the window is chosen.
@@ -159,13 +160,19 @@ def read_recordings(options: FitOptions) -> EventLabels:
     Raises:
         UserError: If the table is malformed or has no events, or if a video that it names is missing.
     """
+    if options.more_labels:
+        raise UserError(
+            "The events of recordings must be in one table. Join the tables, and add a column `subset`. If the rows "
+            "are clips, pass --kind clips."
+        )
     notes = LabelNotes("events")
     table = open_table(options, notes)
     # Corrupt frames are found while the features are extracted, which saves decoding every recording twice.
-    dataset, index = table_dataset(table, options, probe="headers")
+    dataset = table_dataset(options, probe="headers")
+    index = TableIndex(dataset.videos, bases=table_folders(dataset))
     if dataset.max_seconds is not None:
         raise UserError("config.yaml: dataset.max_seconds could cut off the events of a recording. Remove the key.")
-    raise_bad_rows([f"{table.path}: {missing_video(name, index)}" for name in index.strays(table.paths())])
+    index.refuse_strays(table)
     recordings = read_events(table, ClassMap(dataset.classes), index, notes)
 
     listed = []

@@ -9,16 +9,14 @@ from typing import NamedTuple
 
 from flowdistill.events.durations import END_TOLERANCE_SECONDS, probe_durations
 from flowdistill.events.recording import Recording
-from flowdistill.fitting.labels.reading import missing_video
 from flowdistill.inference.events import Event, Span, merge_spans, subtract_spans
 from pipeline_lib.datasets.annotation_files import CsvRow, csv_rows, raise_bad_rows
 from pipeline_lib.datasets.class_map import ClassMap
-from pipeline_lib.datasets.label_checks import refuse_joined_labels
 from pipeline_lib.datasets.label_tables import NO_CLASS, LabelTable, parse_span, parse_subset, split_labels
 from pipeline_lib.datasets.matching import VIDEO_SUFFIXES, split_suffix, video_id
 from pipeline_lib.datasets.reserved_labels import ANNOTATED, BACKGROUND, UNSCORED
 from pipeline_lib.datasets.schema import UNLABELED, LabelNotes, ListedVideo
-from pipeline_lib.datasets.table_paths import TableIndex, path_parts
+from pipeline_lib.datasets.table_paths import TableIndex, missing_video, path_parts
 from pipeline_lib.datasets.times import UNITS_HINT
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.storage import is_remote
@@ -106,7 +104,6 @@ def _rename_classes(rows: Sequence[_Row], classes: ClassMap, notes: LabelNotes) 
     rows = [row._replace(label=classes.rename(row.label)) for row in rows]
 
     names = {row.label for row in rows if row.is_event}
-    refuse_joined_labels(names)
     for row in rows:
         if row.label.startswith(UNSCORED) and row.label.removeprefix(UNSCORED) not in names:
             notes.warn("These rows have no effect, because no event has their class: {}.", row.label)

@@ -69,14 +69,14 @@ def _pin(backbone: str) -> str:
         raise UserError(f"--backbone: {error} Alternatively, `--backbone none` needs no download.") from None
 
 
-def _save_dataframe(run: Path, labels: pd.DataFrame, values: Mapping[str, Any], start: Path) -> dict[str, str | None]:
+def _save_dataframe(run: Path, labels: pd.DataFrame, values: Mapping[str, Any], start: Path) -> dict[str, Any]:
     """Write a DataFrame into a run as a table, and return the options ``labels`` and ``videos`` that lead to it."""
     path_column = values.get("columns", {}).get("path", "path")
     table, video_folder = _dataframe_csv(labels, path_column, start)
     # Each DataFrame gets its own file, so that a fit which fails does not replace the previous labels.
     path = run / f"{DATAFRAME_PREFIX}{hashlib.sha256(table).hexdigest()[:8]}.csv"
     write_bytes(path, table)
-    return {"labels": path.as_posix(), "videos": video_folder}
+    return {"labels": path.as_posix(), "more_labels": [], "videos": video_folder}
 
 
 def _is_dataframe(labels: str) -> bool:
@@ -85,7 +85,7 @@ def _is_dataframe(labels: str) -> bool:
 
 def _stored_name(option: str) -> str:
     """Return the field of ``FitOptions`` that ``--reset`` names."""
-    names = FitOptions.model_fields.keys() - {"labels"}
+    names = FitOptions.model_fields.keys() - {"labels", "more_labels"}
     # The command line spells repeatable options in the singular.
     name = f"{option}s" if f"{option}s" in names else option
     if name not in names:
@@ -151,9 +151,10 @@ def merge_options(
         values["backbone"] = _pin(given["backbone"])
 
     if isinstance(labels, pd.DataFrame):
-        values |= _save_dataframe(run.path, labels, values, Path(given.get("videos", "")))
+        values |= _save_dataframe(run.scratch or run.path, labels, values, Path(given.get("videos", "")))
     elif labels is not None:
         values["labels"] = canonical_path(labels)
+        values["more_labels"] = given.get("more_labels", [])
         if as_path(values["labels"]).is_dir() or (stored and _is_dataframe(stored.labels)):
             # The stored folder of videos belongs to the previous labels.
             values["videos"] = given.get("videos")

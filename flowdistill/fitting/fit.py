@@ -22,7 +22,7 @@ from flowdistill.fitting.labels.reading import Labels, lists_events
 from flowdistill.fitting.labels.summary import describe_labels
 from flowdistill.fitting.report import next_commands, results_text
 from flowdistill.fitting.result import DataWarning, FitResult
-from flowdistill.fitting.run_folder import save_inputs, save_model, stale_export_warning, updating
+from flowdistill.fitting.run_folder import previewing, save_inputs, save_model, stale_export_warning, updating
 from flowdistill.fitting.train import LabelKind, make_spec, train, with_encoders
 from flowdistill.runs.held_out import HELD_OUT
 from flowdistill.runs.layout import FUSION, FUSION_REPORT
@@ -31,7 +31,7 @@ from flowdistill.runs.spec import FitSpec
 from flowdistill.runs.trust import approve_plugins
 from pipeline_lib.artifacts.layout import MANIFEST
 from pipeline_lib.artifacts.tables import read_table
-from pipeline_lib.manifest.summarize import findings_text, read_findings, with_details_command
+from pipeline_lib.manifest.summarize import findings_text, one_line, read_findings, with_details_command
 from pipeline_lib.utils import cpu
 
 logger = logging.getLogger(__name__)
@@ -40,7 +40,7 @@ EXCLUDE_FROM_FINGERPRINT = True
 
 
 def fit(
-    labels: str | Path | pd.DataFrame,
+    labels: str | Path | Sequence[str | Path] | pd.DataFrame,
     output: str | Path | None = None,
     *,
     videos: str | Path | None = None,
@@ -67,7 +67,7 @@ def fit(
 
     Args:
         labels: A folder with one subfolder per class, a CSV file (docs/labels.md), a DataFrame with the columns of such
-            a file, or the folder of an existing run.
+            a file, one list per subset as in ``["train.txt", "val.txt"]``, or the folder of an existing run.
         output: The folder of the run, which receives the model and the report. Omit it to refit a run.
         videos: The folder at which the paths in a table start. The default is the folder of the CSV file, or the
             working directory for a DataFrame.
@@ -85,7 +85,7 @@ def fit(
             are brief.
         reset: The names of stored options to return to their defaults.
         force: Allow a run that has a model to switch to different labels.
-        dry_run: Only read the labels and check the videos. A run that has a model is left unchanged.
+        dry_run: Only read the labels and check the videos. Nothing is stored.
         cores: The number of CPU cores to use. The default is all of them.
         verbose: Print the labels, the data checks and the results, instead of logging them and issuing warnings.
 
@@ -105,7 +105,9 @@ def fit(
         print(result.metrics["top1"], result.model.predict("new.mp4").topk(1))
         ```
     """
+    labels, *more_labels = [labels] if isinstance(labels, str | Path | pd.DataFrame) else labels
     given = {
+        "more_labels": _as_list(more_labels) or None,
         "videos": videos and str(videos),
         "backbone": backbone and str(backbone),
         "plugins": _as_list(plugins),
@@ -120,21 +122,21 @@ def fit(
     num_cores = cores or cpu.cores()
     folder, new_labels = split_arguments(labels, output)
 
-    with updating(folder) as run:
+    with previewing(folder) if dry_run else updating(folder) as run:
         options = merge_options(run, new_labels, given, _as_list(reset) or [], force)
         approve_plugins(run.path, options.available_plugins, are_named=plugins is not None)
 
         label_kind = _choose_kind(options)
         labeled = label_kind.read_labels(options)
-        spec = make_spec(run.name, options, labeled, num_cores)
-        messages.show_checks(labeled, spec)
+        spec = make_spec(run.scratch or run.name, options, labeled, num_cores)
+        messages.show_checks(labeled, spec, dry_run)
 
         spec = with_encoders(spec, options, download=not dry_run)
+        if dry_run:
+            return FitResult(run.path, warnings=messages.problems, rejected=_rejected(spec))
         if not (run.path / FUSION).is_file():
             # There is no model that the options would contradict, and `flowdistill fit RUN` can now resume.
             save_inputs(spec, options)
-        if dry_run:
-            return FitResult(run.path, warnings=messages.problems, rejected=_rejected(spec))
 
         undecodable = extract_features(spec, num_cores, label_kind.embedder_type)
         spec = spec.model_copy(update={"rejected": undecodable})
@@ -192,10 +194,15 @@ class _Messages:
             if not self._verbose:
                 warnings.warn(problem, DataWarning, stacklevel=stacklevel)
 
-    def show_checks(self, labels: Labels, spec: FitSpec) -> None:
+    def show_checks(self, labels: Labels, spec: FitSpec, is_dry_run: bool) -> None:
         """Show how the labels were read, and what the data checks have found."""
-        findings = [with_details_command(finding, spec.run) for finding in read_findings(spec.manifest)]
+        findings = read_findings(spec.manifest)
+        if not is_dry_run:
+            findings = [with_details_command(finding, spec.run) for finding in findings]
         self._show(f"{describe_labels(labels)}\n\n{findings_text(findings)}\n")
+        # A dry run leaves no manifest in which to look these up.
+        for id, reason in _rejected(spec).items() if is_dry_run else ():
+            self._show(one_line(f"{id}: {reason}"))
 
         problems = [finding.message for finding in findings if finding.level == "warning"]
         self.warn([*labels.listing.notes.messages(), *problems], stacklevel=4)

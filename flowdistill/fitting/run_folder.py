@@ -5,6 +5,7 @@ A run holds its options, one model with its evaluation, and a cache that is safe
 
 import os
 import shutil
+import tempfile
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import asdict
@@ -51,11 +52,13 @@ class RunFolder(NamedTuple):
         name: The path as the user gave it, for messages.
         path: The absolute path.
         options: The stored options, whose paths are absolute and take any move into account. None for a new run.
+        scratch: The temporary folder to which a dry run writes instead.
     """
 
     name: Path
     path: Path
     options: FitOptions | None
+    scratch: Path | None = None
 
 
 def _check_writable(run: Path) -> None:
@@ -124,6 +127,18 @@ def updating(name: Path) -> Iterator[RunFolder]:
             yield RunFolder(name, path, read_options(path))
         finally:
             _remove_unused_inputs(path)
+
+
+@contextmanager
+def previewing(name: Path) -> Iterator[RunFolder]:
+    """Check and read the output folder of a dry run, and provide a temporary folder with its cached probes."""
+    _check_writable(name)
+    path = name.resolve()
+    with tempfile.TemporaryDirectory() as folder:
+        scratch = Path(folder).resolve()
+        with suppress(FileNotFoundError):
+            write_bytes(RunLayout(scratch).probes(), RunLayout(path).probes().read_bytes())
+        yield RunFolder(name, path, read_options(path), scratch)
 
 
 def save_inputs(spec: FitSpec, options: FitOptions) -> None:

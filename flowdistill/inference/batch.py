@@ -162,6 +162,11 @@ WRITERS: dict[str, Callable[[Path, Iterable[BatchRecord], Sequence[str], int], N
 """The writer for each file suffix. Its arguments are the path, the results, the column names and the feature size."""
 
 
+def span_of(clip: Clip) -> tuple[float, float] | None:
+    """Return the start and the end of a segment, or None for a whole video."""
+    return (clip.start, clip.end) if isinstance(clip, Segment) else None
+
+
 def video_of(clip: Clip) -> str:
     """Return the file that holds a clip."""
     return clip.video if isinstance(clip, Segment) else clip

@@ -14,6 +14,7 @@ SEPARATOR = "; "
 
 _REMEDIES = {
     **dict.fromkeys(["truncated", "damaged packet"], "Only the frames that decode were used."),
+    "past the end": "Check that the times are in seconds.",
     "too long": "Trim long videos, or locate their actions with `flowdistill predict --timeline`.",
 }
 
@@ -66,6 +67,7 @@ class WarningSummary:
     """Collects the warnings about any number of videos, and formats them with one line per reason."""
 
     def __init__(self) -> None:
+        self.unit = "video"
         self.num_flagged = 0
         self._counts = Counter[str]()
         self._examples: dict[str, str] = {}
@@ -88,7 +90,7 @@ class WarningSummary:
             print(self, file=sys.stderr, flush=True)
 
     def __str__(self) -> str:
-        videos = "1 video" if self.num_flagged == 1 else f"{self.num_flagged:,} videos"
+        videos = f"1 {self.unit}" if self.num_flagged == 1 else f"{self.num_flagged:,} {self.unit}s"
         lines = [f"warning: the predictions for {videos} may be unreliable."]
         for reason, count in self._counts.items():
             others = f" (and {count - 1:,} more)" if count > 1 else ""

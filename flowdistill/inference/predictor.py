@@ -49,6 +49,7 @@ from pipeline_lib.artifacts.checksums import digest
 from pipeline_lib.artifacts.progress import Progress
 from pipeline_lib.config.experiments import EvalConfig
 from pipeline_lib.config.inference import EnsembleConfig
+from pipeline_lib.datasets.times import DURATION_TOLERANCE_SECONDS
 from pipeline_lib.tasks.flow_probe.scores import PredictedFlow
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.video.in_memory import JpegVideo
@@ -169,8 +170,6 @@ class Predictor:
         """
         self.check_classifier(num_clips, num_crops)
         check_source(video, fps)
-        if segment and not (is_file(video) and 0 <= segment[0] < segment[1] < math.inf):
-            raise UserError(f"segment needs a video file, and times with 0 <= start < end; got {segment}.")
 
         adapters = [member.adapter for member in self.members]
         stored = [] if segment else list(filter(None, (adapter.stored_prediction(video) for adapter in adapters)))
@@ -179,7 +178,7 @@ class Predictor:
             _, properties = stored[0]
         else:
             decoded = self._read(adapters, video, fps, segment)
-            properties = self._properties(video, fps, decoded[0])
+            properties = self._properties(video, fps, decoded[0], segment)
             predictions = []
             for adapter, frames in zip(adapters, decoded, strict=True):
                 predictions.append(adapter.classify(frames, adapter.protocol(num_clips, num_crops)))
@@ -189,13 +188,19 @@ class Predictor:
             _warn(video_name(video), prediction.warning, prediction.unfamiliar)
         return prediction
 
-    def _properties(self, video: Video, fps: float | None, frames: JpegVideo) -> VideoProperties:
+    def _properties(
+        self, video: Video, fps: float | None, frames: JpegVideo, segment: tuple[float, float] | None
+    ) -> VideoProperties:
         """Describe a video as it was before it was converted to ``frames``."""
         seconds = frames.num_frames / frames.fps
         source = frames.source
         if source is not None:
             aspect_ratio = source.width and source.height and source.width / source.height
-            return VideoProperties(seconds, source.fps, aspect_ratio, source.problem)
+            problems = [source.problem] if source.problem else []
+            file_end = source.start_offset + (source.seconds or math.inf)
+            if segment and segment[1] > file_end + DURATION_TOLERANCE_SECONDS:
+                problems.append(f"past the end: the segment ends at {segment[1]:g} s, but its file at {file_end:.2f} s")
+            return VideoProperties(seconds, source.fps, aspect_ratio, SEPARATOR.join(problems))
         _, height, width, _ = to_uint8(video).shape
         return VideoProperties(seconds, fps, width / height)
 
@@ -428,6 +433,7 @@ class Predictor:
         fps: float | None = None,
         num_clips: NumClips | None = None,
         num_crops: Literal[1, 3] | None = None,
+        segment: tuple[float, float] | None = None,
     ) -> torch.Tensor:
         """Extract the classifier's input features, or the activations of a layer.
 
@@ -438,6 +444,7 @@ class Predictor:
             fps: Frame rate of an array or tensor.
             num_clips: As in :meth:`predict`.
             num_crops: As in :meth:`predict`.
+            segment: As in :meth:`predict`.
 
         Returns:
             A float32 CPU tensor of shape (D,). With ``layer`` it is (clips, C, T, H, W), or (clips, num_classes) for
@@ -455,8 +462,8 @@ class Predictor:
             5
         """
         adapters = [self.adapter] if layer else [member.adapter for member in self.members]
-        decoded = self._read(adapters, video, fps)
-        self._warn_of_input(video, fps, decoded[0])
+        decoded = self._read(adapters, video, fps, segment)
+        self._warn_of_input(video, fps, decoded[0], segment)
         features = []
         for adapter, frames in zip(adapters, decoded, strict=True):
             features.append(adapter.features(frames, adapter.protocol(num_clips, num_crops), branch, layer))
@@ -555,9 +562,11 @@ class Predictor:
         self._warn_of_input(video, fps, frames)
         return frames
 
-    def _warn_of_input(self, video: Video, fps: float | None, frames: JpegVideo) -> None:
+    def _warn_of_input(
+        self, video: Video, fps: float | None, frames: JpegVideo, segment: tuple[float, float] | None = None
+    ) -> None:
         """Log a warning about damage or an unsuitable frame rate, which also affect features and heatmaps."""
-        properties = self._properties(video, fps, frames)
+        properties = self._properties(video, fps, frames, segment)
         warning = self._limits.check(VideoProperties(fps=properties.fps, damage=properties.damage))
         if warning:
             logger.warning(f"{video_name(video)}: {warning}.")
@@ -571,6 +580,8 @@ class Predictor:
     ) -> list[JpegVideo]:
         """Convert a video to the frame format of each model. Models with the same format share the frames."""
         check_source(video, fps)
+        if segment and not (is_file(video) and 0 <= segment[0] < segment[1] < math.inf):
+            raise UserError(f"segment needs a video file, and times with 0 <= start < end; got {segment}.")
         if not is_file(video):
             fps = fps or self._default_fps
             encode = cache(partial(encode_frames, to_uint8(video), fps))

@@ -23,7 +23,8 @@ from pipeline_lib.config.relative_paths import absolute_paths, read_config
 from pipeline_lib.models.pretrained.sources import SOURCES
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.paths import absolute_path
-from pipeline_lib.utils.platforms import shell_command
+from pipeline_lib.utils.platforms import change_time_ns, shell_command
+from pipeline_lib.utils.storage import is_remote
 from pipeline_lib.utils.suggestions import remember_config, remember_folder
 
 if TYPE_CHECKING:
@@ -200,8 +201,13 @@ class DistillFolder:
         name = self.path / self.part
         replicate = self.replicate(split, seed)
         try:
-            reruns = quick_reruns(self.plan())
-            metrics = reruns.plan.replicate(*replicate).metrics[0]
+            plan = self.plan()
+            reruns = quick_reruns(plan)
+            if reruns.pending([reruns.jobs.name(plan.layout.summary(DATASET))]) and _has_same_labeled_videos(plan):
+                # Other files do not matter to the models. Without time to list them, they count as unchanged.
+                reruns = quick_reruns(plan)
+                reruns.jobs.scan_timeout = -1
+            metrics = plan.replicate(*replicate).metrics[0]
             pending = reruns.in_order(reruns.pending([reruns.jobs.name(metrics)]))
         except MissingDataError:
             logger.info(f"The training videos of {name} are not available, so it was not checked for being stale.")
@@ -221,6 +227,27 @@ class DistillFolder:
         cause = next((job for job in pending if reruns.decide(job).action != "lazy"), None)
         if cause is not None:
             reason = f"{cause.rpartition('/')[0]}: {stale_reason(reruns, cause)}"
-            # A manifest is also rebuilt for files that the dataset does not list, which leaves the models as they are.
-            state = "may be stale" if cause.startswith("manifests/") else "is stale"
-            logger.warning(f"warning: {name} {state} ({reason}). To update it, run `{self.update_command}`.")
+            logger.warning(f"warning: {name} is stale ({reason}). To update it, run `{self.update_command}`.")
+
+
+def _has_same_labeled_videos(plan: "Plan") -> bool:
+    """Return whether the labeled videos are those of the manifest, and none has been modified since it was built."""
+    from pipeline_lib.artifacts.tables import read_table
+    from pipeline_lib.datasets.schema import UNLABELED
+    from pipeline_lib.datasets.table_paths import file_index
+    from pipeline_lib.manifest.build import list_videos
+    from pipeline_lib.manifest.steps import match_files
+
+    dataset = plan.dataset(DATASET)
+    manifest = plan.layout.manifest(DATASET)
+    if dataset.keep_manifest or not manifest.is_file() or any(map(is_remote, dataset.videos)):
+        return False
+
+    videos = match_files(list_videos(DATASET, dataset)[1], file_index(dataset), dataset)
+    files = {video.path for video in videos if UNLABELED not in video.subsets} - {""}
+    rows = read_table(manifest, ["path", "subset_1"]).to_pylist()
+    recorded = {row["path"] for row in rows if row["subset_1"] != UNLABELED} - {""}
+    if files != recorded:
+        return False
+    built_at = manifest.stat().st_mtime_ns
+    return all(path.exists() and change_time_ns(path, path.stat()) <= built_at for path in map(Path, files))

@@ -51,6 +51,8 @@ class FitOptions(Section):
 
     labels: str
     """The table of labels, or the folder with one subfolder per class."""
+    more_labels: list[str] = []
+    """The other lists, if there is one per subset. The name of each says whether it is train, val or test."""
     videos: str | None = None
     """The folder that holds the videos, if the paths in the table do not start at its own folder."""
     kind: Literal["clips", "recordings"] | None = None
@@ -93,6 +95,11 @@ class FitOptions(Section):
         return options
 
     @property
+    def all_labels(self) -> list[str]:
+        """The folder or the table of labels, or the list of each subset."""
+        return [self.labels, *self.more_labels]
+
+    @property
     def available_plugins(self) -> list[str]:
         """The plug-ins without the files that are missing, for which the user can name a new location."""
         return [source for source in self.plugins if not source.endswith(".py") or Path(source).is_file()]
@@ -100,13 +107,14 @@ class FitOptions(Section):
     @property
     def paths(self) -> list[str]:
         """The values that may be paths."""
-        values = [self.labels, self.videos, self.backbone, *self.plugins]
+        values = [*self.all_labels, self.videos, self.backbone, *self.plugins]
         return list(filter(None, values))
 
     def map_paths(self, convert: Callable[[str], str]) -> Self:
         """Return a copy in which ``convert`` has been applied to every path."""
         paths = self.model_dump(include={"labels", "videos"}, exclude_none=True)
         changes: dict[str, Any] = {name: convert(path) for name, path in paths.items()}
+        changes["more_labels"] = list(map(convert, self.more_labels))
         changes["plugins"] = [convert(source) if source.endswith(".py") else source for source in self.plugins]
         if self.backbone and (self.backbone.startswith((".", "~", "/")) or Path(self.backbone).is_absolute()):
             changes["backbone"] = convert(self.backbone)
@@ -151,14 +159,15 @@ def write_options(run: Path, options: FitOptions) -> None:
 
 
 def annotation_files(run: Path) -> list[Path]:
-    """List the table that holds the labels of a run, if there is one, so that no command overwrites it."""
+    """List the tables that hold the labels of a run, so that no command overwrites them."""
     if run_layout(run) is None:
         return []
-    labels = run / _stored_options(run).labels
+    stored = _stored_options(run).all_labels
+    paths = [run / path for path in stored]
     # Inference needs no labels, so it goes on even if it is unclear where they are after a move.
     with suppress(UserError):
-        labels = Path(run_path_resolver(run)(_stored_options(run).labels))
-    return [labels] if labels.is_file() else []
+        paths = [Path(path) for path in map(run_path_resolver(run), stored)]
+    return [path for path in paths if path.is_file()]
 
 
 def locate_backbone(backbone: str, weights: Path) -> str:

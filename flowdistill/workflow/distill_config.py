@@ -1,7 +1,8 @@
 """Write the configuration file of ``flowdistill distill``, or update it without losing the user's edits."""
 
 import io
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -11,8 +12,11 @@ from ruamel.yaml.comments import CommentedMap, CommentedSeq
 from flowdistill.runs.distill_folder import DATASET, TARGET, DistillFolder
 from pipeline_lib.artifacts.atomic import write_bytes
 from pipeline_lib.config.relative_paths import RELATIVE_PATHS, absolute_paths, convert_paths, remember_location
+from pipeline_lib.datasets.annotation_files import CLASS_LIST, as_annotations
+from pipeline_lib.datasets.table_paths import video_folders
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.paths import canonical_path, stored_path
+from pipeline_lib.utils.storage import as_path
 
 _TEMPLATE = f"""\
 # The settings of `flowdistill distill` (docs/distill.md). After an edit, run `flowdistill distill FOLDER`, or pass this
@@ -43,13 +47,14 @@ _REPLACES = {"epochs": ("steps",), "steps": ("epochs", "min_steps"), "name": ("o
 
 
 def updated_config(
-    folder: DistillFolder, source: Path | None, video_folder: Path | None, changes: Iterable[Mapping[str, Any]] = ()
+    folder: DistillFolder, sources: Sequence[Path], video_folder: Path | None, changes: Iterable[Mapping[str, Any]] = ()
 ) -> str:
     """Return the text of the configuration in a folder, with absolute paths and the values from the command line.
 
     Args:
         folder: The folder of the configuration and the results. Without a configuration, the template is used.
-        source: A folder of class folders, or a table of clips. None keeps the configured one.
+        sources: A folder of class folders, a table of clips, or one table per subset. If empty, the configured labels
+            are kept.
         video_folder: The folder of a table's videos, if that is not the table's own.
         changes: Nested values to merge into the configuration, in order. All other keys keep their values.
 
@@ -64,9 +69,11 @@ def updated_config(
         document = YAML().load(_TEMPLATE)
 
     dataset = document["datasets"][DATASET]
-    if source is not None:
+    for source in sources:
         _check_source(source, folder.path)
-        _set_source(dataset, Path(canonical_path(source)))
+    sources = [Path(canonical_path(source)) for source in sources]
+    if sources:
+        _set_sources(dataset, sources)
     if video_folder is not None:
         if dataset.get("format") == "folder":
             raise UserError(
@@ -78,6 +85,8 @@ def updated_config(
         if "output" in values:
             raise UserError("`output` cannot be set, because the results are stored in the folder of --output.")
         _merge(document, values)
+    if sources and video_folder is None and dataset["format"] == "table":
+        _add_video_folders(dataset, sources)
     document["output"] = str(folder.layout.root)
     document[RELATIVE_PATHS] = True
     convert_paths(document, canonical_path)
@@ -120,20 +129,37 @@ def _check_source(source: Path, output: Path) -> None:
         raise UserError(f"{output} is inside {source}, where it would look like a class. Choose another --output.")
 
 
-def _set_source(dataset: CommentedMap, source: Path) -> None:
-    """Point the dataset at the source. If it already lists it, keep the user's changes, such as a further folder."""
+def _set_sources(dataset: CommentedMap, sources: Sequence[Path]) -> None:
+    """Point the dataset at the sources. If it already lists them, keep the user's changes, such as a further folder."""
+    new_annotations = as_annotations(sources)
     annotations = dataset.get("annotations") or {}
     is_table = dataset.get("format") == "table"
-    listed = (annotations.values() if is_table else dataset.get("videos")) or ()
-    if not any(Path(str(path)).expanduser().resolve() == source.resolve() for path in listed):
-        table_folders = [str(Path(str(path)).parent) for path in annotations.values()]
-        keeps_videos = is_table and source.is_file() and not set(dataset.get("videos") or ()) <= set(table_folders)
-        dataset.pop("annotations", None)
-        dataset["format"] = "table" if source.is_file() else "folder"
-        if not keeps_videos:
-            dataset["videos"] = _inline([str(source.parent if source.is_file() else source)])
-        if source.is_file():
-            dataset.insert(1, "annotations", _inline({"all": str(source)}))
+    tables = [path for key, path in annotations.items() if path and key != CLASS_LIST]
+    listed = {Path(str(path)).expanduser().resolve() for path in (tables if is_table else dataset.get("videos") or ())}
+    given = {source.resolve() for source in sources}
+    if given == listed or (len(given) == 1 and given < listed):
+        return
+
+    source = sources[0]
+    table_folders = {str(Path(str(path)).parent) for path in tables}
+    other_folders = set(dataset.get("videos") or ()) - table_folders
+    keeps_videos = is_table and source.is_file() and any(as_path(folder).is_dir() for folder in other_folders)
+    dataset.pop("annotations", None)
+    dataset["format"] = "table" if source.is_file() else "folder"
+    if not keeps_videos:
+        dataset["videos"] = _inline([str(source.parent if source.is_file() else source)])
+    if source.is_file():
+        dataset.insert(1, "annotations", _inline(new_annotations))
+
+
+def _add_video_folders(dataset: CommentedMap, tables: Sequence[Path]) -> None:
+    """Search wherever the paths of the tables lead, as ``fit`` does, unless other folders have been chosen."""
+    columns = dataset.get("columns", {})
+    if dataset["videos"] != [str(tables[0].parent)] or not isinstance(columns, dict):
+        return
+    # A faulty table is reported later, with the keys that can fix it.
+    with suppress(UserError):
+        dataset["videos"] = _inline(video_folders(tables, {role: str(name) for role, name in columns.items()}))
 
 
 def _inline(value: Any) -> Any:

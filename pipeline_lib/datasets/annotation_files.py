@@ -91,6 +91,29 @@ SUBSET_ALIASES = {
 _MAX_SHOWN = 10
 
 
+def subsets_in_name(path: Path) -> set[str]:
+    """Return the subsets that the name of a list mentions, as ``k400_val_videos.txt`` and ``trainlist01.txt`` do."""
+    words = re.findall(r"([a-z]+?)(?:list|set)?(?![a-z])", path.stem.lower())
+    return {SUBSET_ALIASES[word] for word in words if word in SUBSET_ALIASES}
+
+
+def as_annotations(tables: Sequence[Path]) -> dict[str, str]:
+    """Return the ``annotations`` of a dataset for one table, or for one per subset, whose names must say which."""
+    if len(tables) == 1:
+        return {"train": str(tables[0])}
+
+    annotations: dict[str, str] = {}
+    for table in tables:
+        subsets = subsets_in_name(table)
+        if len(subsets) != 1 or subsets & annotations.keys() or table.parent != tables[0].parent or table.is_dir():
+            raise UserError(
+                f"{table} cannot be combined with the other labels. Pass one list per subset, all in one folder and "
+                "with train, val or test in their names, or a single table with a column `subset` (docs/labels.md)."
+            )
+        annotations[subsets.pop()] = str(table)
+    return dict(sorted(annotations.items()))
+
+
 def raise_bad_rows(problems: Sequence[str]) -> None:
     """Raise one ``UserError`` with the first messages about a file's rows and their count, if any."""
     # A problem of the whole file comes up in every row.

@@ -29,6 +29,11 @@ class ClassMap:
     def __contains__(self, name: str) -> bool:
         return name.casefold() in self._classes
 
+    @property
+    def declared(self) -> set[str]:
+        """The classes that the entries name."""
+        return set(self._classes.values())
+
     def rename(self, label: str) -> str:
         """Return the class of a label, or "" if it is dropped."""
         if label.startswith(UNSCORED):

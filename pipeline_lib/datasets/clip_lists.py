@@ -1,14 +1,14 @@
 """List the clips of a table for inference, which needs no labels."""
 
-from functools import cache
 from pathlib import Path
 from typing import NamedTuple
 
 from pipeline_lib.datasets.annotation_files import CsvRow
-from pipeline_lib.datasets.label_checks import ignored_time_columns
-from pipeline_lib.datasets.label_tables import LabelTable, parse_span
+from pipeline_lib.datasets.label_checks import refuse_ignored_times
+from pipeline_lib.datasets.label_tables import LabelTable, parse_span, split_labels
+from pipeline_lib.datasets.matching import VIDEO_SUFFIXES
 from pipeline_lib.datasets.schema import LabelNotes, ListedVideo
-from pipeline_lib.datasets.table_paths import TableIndex
+from pipeline_lib.datasets.table_paths import TableIndex, video_folders
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.storage import as_path, is_remote
 
@@ -23,6 +23,40 @@ class Segment(NamedTuple):
     end: float
 
 
+def is_table(path: Path) -> bool:
+    """Return whether a file is a table or a list with class numbers, rather than a video or a list of bare paths."""
+    suffix = path.suffix.lower()
+    if suffix in VIDEO_SUFFIXES or not path.is_file():
+        return False
+    try:
+        LabelTable(path, {}, LabelNotes(), needs_labels=False)
+    except UserError:
+        return suffix in (".csv", ".tsv")
+    return True
+
+
+def _locate(table: LabelTable) -> dict[str, str]:
+    """Return the file of each path in a table. A missing video keeps the path that the table gives it."""
+    labels = dict(table.parse(lambda row: (row["path"], split_labels(row["label"]))))
+    paths = {name: as_path(name) if is_remote(name) else table.path.parent / name for name in labels}
+    files = {name: path.as_posix() for name, path in paths.items()}
+    unresolved = [name for name, path in paths.items() if not is_remote(path) and not path.is_file()]
+    if not unresolved:
+        return files
+
+    # Searching the folders is slow, and most tables do not need it.
+    index = TableIndex(video_folders([table.path], {}), bases=[table.path.parent.as_posix()])
+    strays = index.strays(table)
+    videos = []
+    for name in unresolved:
+        file = None if name in strays else index.find(name, labels[name])
+        if file is not None:
+            files[name] = file
+            videos.append(ListedVideo(name, tuple(labels[name]), (), (name,), path=file))
+    index.refuse_ambiguous(videos)
+    return files
+
+
 def read_clips(path: Path) -> list[str | Segment]:
     """Return the video or the segment in each row of a table. Paths and times are read as they are for training.
 
@@ -30,34 +64,15 @@ def read_clips(path: Path) -> list[str | Segment]:
         UserError: If the table has no paths, a row is invalid, or times would be ignored.
     """
     notes = LabelNotes()
-    table = LabelTable(path, {}, notes, ("path", "label", "start", "end"), needs_labels=False)
-    if "path" not in table.columns:
-        raise UserError(f"{path} has no column `path`. Add a header, or rename the column that lists the videos.")
-    # In a table of predictions, a class may be called `start` or `stop`.
-    times = [column for column in ignored_time_columns(notes) if not column.startswith("probability_")]
-    if len(times) > 1 and "start" not in table.columns:
-        raise UserError(
-            f"{path}: the columns {', '.join(times)} would be ignored. Give the times in seconds, in columns called "
-            "`start` and `end`. If the videos are already trimmed, remove these columns."
-        )
+    table = LabelTable(path, {}, notes, needs_labels=False)
 
-    folder = path.parent.as_posix()
-    index = cache(lambda: TableIndex([folder], bases=[folder]))
-
-    @cache
-    def locate(name: str) -> str:
-        file = as_path(name) if is_remote(name) else path.parent / name
-        if is_remote(file) or file.is_file():
-            return file.as_posix()
-        match = index().find(name)
-        index().refuse_ambiguous([ListedVideo(name, (), (), (name,), path=match or "")])
-        return match or file.as_posix()
-
-    def parse_row(row: CsvRow) -> str | Segment:
+    def parse_row(row: CsvRow) -> tuple[str, tuple[float, float] | None]:
         if not row["path"]:
             raise row.error("path is empty.")
-        video = locate(row["path"])
-        span = parse_span(row, table.units)
-        return Segment(video, *span) if span else video
+        return row["path"], parse_span(row, table.units)
 
-    return table.parse(parse_row)
+    rows = table.parse(parse_row)
+    if not any(span for _, span in rows):
+        refuse_ignored_times(path, notes, has_repeated_paths=len(set(rows)) < len(rows))
+    files = _locate(table)
+    return [Segment(files[name], *span) if span else files[name] for name, span in rows]

@@ -19,32 +19,45 @@ from pipeline_lib.datasets.annotation_files import (
     annotation_paths,
     is_numbered_list,
     match_lines,
+    subsets_in_name,
 )
 from pipeline_lib.datasets.class_map import ClassMap
-from pipeline_lib.datasets.label_checks import refuse_events, refuse_ignored_times, refuse_joined_labels
+from pipeline_lib.datasets.label_checks import refuse_ignored_times
 from pipeline_lib.datasets.label_maps import class_list, name_by_folders, name_classes
-from pipeline_lib.datasets.label_tables import NO_CLASS, ROLES, LabelTable, parse_span, parse_subset, split_labels
+from pipeline_lib.datasets.label_tables import (
+    NO_CLASS,
+    ROLES,
+    LabelTable,
+    parse_span,
+    parse_subset,
+    refuse_project_file,
+    split_labels,
+)
 from pipeline_lib.datasets.matching import (
+    KNOWN_SUFFIXES,
     UNKNOWN_FILES,
     VIDEO_SUFFIXES,
     FileIndex,
-    files_below,
     is_hidden,
     split_suffix,
-    unknown_files,
+    user_files,
     video_id,
 )
-from pipeline_lib.datasets.reserved_labels import UNSCORED
+from pipeline_lib.datasets.reserved_labels import ANNOTATED, UNSCORED
 from pipeline_lib.datasets.schema import TEST, UNLABELED, LabelNotes, ListedVideo, Listing, subset_columns
 from pipeline_lib.datasets.split import group_of
 from pipeline_lib.datasets.times import Unit
 from pipeline_lib.utils.errors import UserError, nearest
-from pipeline_lib.utils.platforms import forward_slashes, relative_path
+from pipeline_lib.utils.platforms import forward_slashes
 from pipeline_lib.utils.storage import as_path
 from pipeline_lib.video.content import printable
 
 # Charades lists a video's actions as `c092 11.90 21.20;c147 0.00 12.60`. Its classification task ignores the times.
 _CHARADES_TIMES = re.compile(r"(?<=^c\d{3})(?: +\d+(?:\.\d+)?){2}$")
+_UNUSED_LISTS = (
+    "These lists are not used, so the split may differ from theirs: {}. To use them, pass one list per subset as the "
+    "labels, as in `train.txt val.txt`."
+)
 
 
 def in_all_splits(subset: str, dataset: DatasetConfig) -> tuple[str, ...]:
@@ -88,8 +101,6 @@ def read_table(dataset: DatasetConfig) -> Listing:
     classes = ClassMap(dataset.classes)
     for key, path in paths.items():
         table = LabelTable(path, dataset.columns, notes, roles, classes)
-        if "path" not in table.columns:
-            raise table.missing("path")
         # A single column of 0s and 1s is ambiguous: it could hold two classes, or not be a label at all.
         if len(table.class_columns) == 1 and not classes:
             raise table.missing("label")
@@ -110,13 +121,30 @@ def read_table(dataset: DatasetConfig) -> Listing:
     if class_names is not None:
         class_names = list(dict.fromkeys(filter(None, map(classes.rename, class_names))))
 
-    if not are_numbers and "label" in notes.columns.values():
-        refuse_events(videos)
-        refuse_joined_labels({label for video in videos for label in video.labels}.difference(class_names or ()))
+    if any(video.trim and ANNOTATED in video.labels for video in videos):
+        raise UserError(
+            f"The label `{ANNOTATED}` marks the labeled part of a recording, and cannot be a class of clips. Remove "
+            f"those rows, or drop them with `--classes '{ANNOTATED}=,*'`."
+        )
+    _warn_of_other_lists(dataset, notes)
     # The user has made the split, so nothing more is held out.
     if any("validation" in video.subsets for video in videos):
         videos = [video._replace(subsets=video.subsets or in_all_splits("train", dataset)) for video in videos]
     return Listing(videos, all_sources(dataset), class_names, notes=notes, has_negatives=True)
+
+
+def _warn_of_other_lists(dataset: DatasetConfig, notes: LabelNotes) -> None:
+    """Name the lists of a split that lie beside a dataset's tables or videos, but are not among its annotations."""
+    used = {path.resolve() for path in all_sources(dataset).values()}
+    folders = {path.parent for path in used} | {as_path(root).resolve() for root in dataset.videos}
+    for folder in sorted(filter(lambda folder: folder.is_dir(), folders), key=str):
+        for file in sorted(file for file in folder.iterdir() if _is_split_list(file)):
+            if file.resolve() not in used:
+                notes.warn(_UNUSED_LISTS, printable(str(file)))
+
+
+def _is_split_list(file: Path) -> bool:
+    return file.suffix.lower() in (".csv", ".tsv", ".txt") and not is_hidden(file.name) and bool(subsets_in_name(file))
 
 
 def _check_subset_column(videos: Sequence[ListedVideo], key: str, notes: LabelNotes) -> None:
@@ -292,21 +320,32 @@ def read_folder(dataset: DatasetConfig) -> Listing:
 
 
 def _skipped(roots: Sequence[str], chosen: set[str], notes: LabelNotes) -> dict[str, int]:
-    """Count the files under ``roots`` whose relative paths are not in ``chosen``, by reason."""
+    """Count the files under ``roots`` that are not ``chosen`` by reason, and warn about videos and labels among them.
+
+    Raises:
+        UserError: If a file belongs to an annotation tool, since the folders are then unlikely to be classes.
+    """
     counts: Counter[str] = Counter()
     for root in roots:
-        for file in files_below(root):
-            name = relative_path(file, root)
+        for name in user_files(root):
             if name in chosen:
                 continue
+            file = as_path(root) / name
+            refuse_project_file(file)
             suffix = printable(split_suffix(name)[1])
             if suffix in VIDEO_SUFFIXES:
                 counts["not directly in a class folder"] += 1
                 notes.warn("Videos that are not directly in a class folder are left out: {}.", printable(name))
-            else:
-                counts[f"suffix {suffix}" if suffix else "no suffix"] += 1
-        for name in unknown_files(root):
-            notes.warn(UNKNOWN_FILES, printable(name))
+                continue
+
+            counts[f"suffix {suffix}" if suffix else "no suffix"] += 1
+            if _is_split_list(file):
+                notes.warn(_UNUSED_LISTS, printable(str(file)))
+            elif suffix in (".csv", ".tsv", ".json"):
+                message = "Only the names of the folders are labels. To use a table such as {}, pass it instead."
+                notes.warn(message, printable(str(file)))
+            elif suffix not in KNOWN_SUFFIXES:
+                notes.warn(UNKNOWN_FILES, printable(name))
     return dict(sorted(counts.items()))
 
 

@@ -23,12 +23,16 @@ NO_CLASS = "-"
 ROLES = ("path", "label", "start", "end", "group", "subset")
 """The roles that a column of a table can have."""
 
+KINETICS_NAME = re.compile(r"(.{11})_(\d{6})_(\d{6})")
+"""Matches the YouTube ID, the start and the end in the result of :func:`kinetics_name`."""
+
 _SYNONYMS = {
     "path": "video file filename",
     "label": "labels class action behavior behaviour",
     "subset": "split",
 }
 _LABEL_COLUMN = re.compile(r"labels?[ _]?\d+", re.IGNORECASE)
+_KINETICS_COLUMNS = ("youtube_id", "time_start", "time_end")
 _PRESENT = {"1", "1.0", "true", "yes", "x"}
 _ABSENT = {"0", "0.0", "false", "no"}
 # Spreadsheets, R and pandas write an empty cell in these ways.
@@ -109,6 +113,11 @@ def split_labels(text: str) -> list[str]:
     return [label.strip() for label in re.split(r"[|;]", text) if label.strip()]
 
 
+def kinetics_name(youtube_id: str, start: float, end: float) -> str:
+    """Return the name that most copies of Kinetics give the file of a segment, without its suffix."""
+    return f"{youtube_id}_{int(start):06d}_{int(end):06d}"
+
+
 def parse_subset(text: str, origin: str) -> str:
     """Return the canonical name of a subset. ``origin`` locates it for the error message."""
     if text.lower() not in SUBSET_ALIASES:
@@ -136,6 +145,8 @@ def parse_span(
 class LabelTable:
     """A CSV whose labels are in the columns ``label``, ``label_2``, … or in one column of 0 and 1 per class.
 
+    A table of Kinetics has no paths. Its rows name the trimmed files ``{youtube_id}_{time_start:06d}_{time_end:06d}``.
+
     Attributes:
         columns: The column name for each role that was found.
         units: The unit that the name of each time column states, by role.
@@ -159,6 +170,12 @@ class LabelTable:
                 raise UserError(f"{path} has several columns called {name}. Number them, as in label_1, label_2.")
 
         self.columns = _select_columns(path, names, roles, mapping, notes)
+        self._is_kinetics = "path" not in self.columns and set(_KINETICS_COLUMNS) <= set(names)
+        if self._is_kinetics:
+            notes.columns |= dict.fromkeys(_KINETICS_COLUMNS, "path")
+        elif "path" not in self.columns:
+            raise self.missing("path")
+
         self.units = self._time_units()
         self._label_columns = [self.columns["label"]] if "label" in self.columns else []
         chosen = [name for name in header if name in classes and name.lower() not in self.columns.values()]
@@ -198,8 +215,8 @@ class LabelTable:
         """Return the error for a required column that the table lacks."""
         header = ", ".join(read_header(self.path))
         return UserError(
-            f"{self.path}: the column {role} is missing; its first line has {header!r:.300}. Add a header, rename a "
-            f"column, or map one with `--columns {role}=NAME`. docs/labels.md shows the formats."
+            f"{self.path}: the column {role} is missing; its first line has {header!r:.300}. Add a header, or rename "
+            f"a column (docs/labels.md). `fit` also takes `--columns {role}=NAME`."
         )
 
     def _binary_columns(self, header: Sequence[str], chosen: Sequence[str]) -> list[str]:
@@ -221,7 +238,11 @@ class LabelTable:
 
     def _by_role(self, row: CsvRow) -> CsvRow:
         """Return the cells of a row keyed by role instead of by column."""
-        return CsvRow({role: row[column] for role, column in self.columns.items()}, row.file, row.line)
+        cells = {role: row[column] for role, column in self.columns.items()}
+        if self._is_kinetics:
+            cells["path"] = kinetics_name(row["youtube_id"], row.number("time_start"), row.number("time_end"))
+            cells.setdefault("group", row["youtube_id"])
+        return CsvRow(cells, row.file, row.line)
 
     def parse(self, parse_row: Callable[[CsvRow], Parsed]) -> list[Parsed]:
         """Apply ``parse_row`` to each row, whose cells are keyed by role. The cell ``label`` holds ``a|b``."""

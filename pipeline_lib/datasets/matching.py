@@ -27,8 +27,8 @@ VIDEO_SUFFIXES = RAW_SUFFIXES.union(
     [".mp4", ".mkv", ".webm", ".avi", ".mov", ".m4v", ".mpg", ".mpeg", ".flv", ".wmv", ".3gp", ".ts", ".mts", ".m2ts"],
     [".asf", ".mxf", ".ogv", ".vob", ".dv", ".y4m", ".nut", ".3g2", ".f4v", ".qt", ".m2t", ".dav"],
 )
-# What commonly lies beside videos, and is not worth a warning.
-_OTHER_SUFFIXES: frozenset[str] = frozenset().union(
+# Videos, and what commonly lies beside them and is not worth a warning.
+KNOWN_SUFFIXES = VIDEO_SUFFIXES.union(
     [".csv", ".tsv", ".txt", ".md", ".json", ".jsonl", ".yaml", ".yml", ".xml", ".html", ".pdf", ".xlsx", ".docx"],
     [".srt", ".log", ".py", ".sh", ".ini", ".db", ".jpg", ".jpeg", ".png", ".wav", ".mp3"],
     [".npy", ".npz", ".h5", ".pickle", ".parquet", ".safetensors"],
@@ -128,12 +128,11 @@ def folders_below(root: str) -> Iterator[str]:
     return (path for path, _ in _walk(as_path(root).as_posix(), folders=True, skip_frames=True))
 
 
-def unknown_files(root: str) -> list[str]:
-    """List the files below ``root`` that may be videos of an unknown suffix, outside of output folders."""
+def user_files(root: str) -> list[str]:
+    """List the relative paths of the files below ``root``, except for those in the output folders of ``fit``."""
     names = [file.removeprefix(_prefix(as_path(root).as_posix())) for file in files_below(root)]
     runs = tuple(name.removesuffix("config.yaml") for name in names if name.endswith("/config.yaml"))
-    suffixes = VIDEO_SUFFIXES | _OTHER_SUFFIXES
-    return [name for name in names if split_suffix(name)[1] not in suffixes and not name.startswith(runs)]
+    return [name for name in names if not name.startswith(runs)]
 
 
 def video_sizes(roots: Sequence[str]) -> Iterator[int]:

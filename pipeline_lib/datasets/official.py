@@ -30,6 +30,7 @@ from pipeline_lib.datasets.annotation_files import (
     read_text,
 )
 from pipeline_lib.datasets.label_maps import class_list, name_by_folders, name_classes
+from pipeline_lib.datasets.label_tables import KINETICS_NAME, kinetics_name
 from pipeline_lib.datasets.matching import YOUTUBE_ID_LENGTH, video_stem
 from pipeline_lib.datasets.schema import UNLABELED, LabelNotes, ListedVideo, Listing
 from pipeline_lib.utils.errors import UserError
@@ -61,7 +62,7 @@ def read_sports1m(dataset: DatasetConfig) -> Listing:
 
 def _segment(key: str, youtube_id: str, start: float, end: float, label: str, split: str) -> ListedVideo:
     """List a Kinetics segment under the name that most copies use. The key in ``annotations`` overrides ``split``."""
-    name = f"{youtube_id}_{int(start):06d}_{int(end):06d}"
+    name = kinetics_name(youtube_id, start, end)
     subset = SUBSET_NAMES.get(key, SUBSET_NAMES.get(split, ""))
     return ListedVideo(name, _single(label) if label else (), _single(subset), (name, youtube_id), start, end)
 
@@ -92,7 +93,7 @@ def _csv_segment(key: str, notes: LabelNotes, row: CsvRow) -> ListedVideo:
 def _numbered_segment(key: str, row: CsvRow) -> ListedVideo:
     """Parse a row of a PySlowFast or MMAction2 list, whose file is usually named ``ID_START_END`` or ``ID``."""
     stem = video_stem(row["path"].rpartition("/")[2])
-    segment = re.fullmatch(r"(.{11})_(\d{6})_(\d{6})", stem)
+    segment = KINETICS_NAME.fullmatch(stem)
     if segment:
         video = _segment(key, segment[1], float(segment[2]), float(segment[3]), row["label"], "")
         return video._replace(names=(row["path"], *video.names))

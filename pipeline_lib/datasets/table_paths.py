@@ -2,14 +2,18 @@
 
 import itertools
 import os
-from collections.abc import Iterator, Sequence
+from collections import defaultdict
+from collections.abc import Container, Iterator, Mapping, Sequence
 from functools import cached_property
 from pathlib import Path, PurePosixPath, PureWindowsPath
+from statistics import mode
 
 from pipeline_lib.config.data import DatasetConfig
 from pipeline_lib.datasets.annotation_files import annotation_paths, composed, raise_bad_rows
-from pipeline_lib.datasets.matching import FileIndex, class_spelling, video_stem
-from pipeline_lib.datasets.schema import ListedVideo
+from pipeline_lib.datasets.label_tables import KINETICS_NAME, LabelTable, split_labels
+from pipeline_lib.datasets.matching import VIDEO_SUFFIXES, FileIndex, class_spelling, split_suffix, video_stem
+from pipeline_lib.datasets.schema import LabelNotes, ListedVideo, Listing
+from pipeline_lib.utils.errors import first_few
 from pipeline_lib.utils.platforms import forward_slashes, normalize_path
 from pipeline_lib.utils.storage import as_path, is_remote
 
@@ -31,6 +35,22 @@ def _is_from_elsewhere(name: str) -> bool:
     return not is_remote(name) and bool(PureWindowsPath(name).anchor) and not Path(name).exists()
 
 
+def video_folders(tables: Sequence[Path], columns: Mapping[str, str]) -> list[str]:
+    """Return the folders to search for the videos of tables in one folder: that, and any that their paths lead to."""
+    base = tables[0].parent
+    paths = [path for table in tables for path in LabelTable(table, columns, LabelNotes(), needs_labels=False).paths()]
+    folders = sorted({as_path(os.path.normpath(base / path)).parent for path in paths})
+    outside = [folder for folder in folders if not folder.is_relative_to(base) and folder.is_dir()]
+    needs_own_folder = len(outside) < len(folders) or not outside or not all(map(os.path.isabs, paths))
+
+    if len({folder.drive for folder in outside}) == 1:
+        common = as_path(os.path.commonpath(outside))
+        # Searching a whole disk would take too long.
+        if len(common.parts) > 2:
+            outside = [common]
+    return list(map(str, [base, *outside] if needs_own_folder else outside))
+
+
 def table_folders(dataset: DatasetConfig) -> list[str]:
     """List the local folders that hold a dataset's tables of clips."""
     paths = annotation_paths(dataset).values() if dataset.format == "table" else ()
@@ -49,14 +69,6 @@ class TableIndex(FileIndex):
     def __init__(self, roots: Sequence[str], bases: Sequence[str] = (), folders: bool = False) -> None:
         super().__init__(roots, folders)
         self.bases = bases
-
-    def is_exact(self, name: str, file: str) -> bool:
-        """Return whether a path leads to a file from a table or a root, possibly without its suffix."""
-        spellings = {os.path.normpath(spelling) for spelling in _spellings(file)}
-        # A folder of frames lacks the suffix of its video.
-        names = (name, video_stem(name)) if self.folders else (name,)
-        paths = (as_path(root) / name for root in (*self.bases, *self.roots) for name in names)
-        return any(os.path.normpath(path) in spellings for path in paths)
 
     def relocated(self, name: str) -> str | None:
         """Find a path beside its table or in the first root by dropping its leading folders, if those have moved."""
@@ -83,40 +95,67 @@ class TableIndex(FileIndex):
             return None
         return self._paths.get(f"{self._indexed_folders[path.parent]}/{path.name}")
 
-    def strays(self, names: Sequence[str]) -> list[str]:
-        """Return the relative paths that ``find`` would match in another folder, although others lead to their videos.
+    def strays(self, table: LabelTable) -> dict[str, str]:
+        """Map each path of a table whose video is probably missing to the namesake that ``find`` would take for it.
 
-        A table may omit the leading folders of all its paths. If only some paths need that search, their videos are
-        probably missing, and the files that it finds merely have the same names.
+        A table may omit the leading folders of its paths, or come from another machine. But then none of its paths may
+        lead straight to a video, and all paths of a subset must be off in the same way.
         """
-        is_in_place = {}
-        for name in dict.fromkeys(names):
-            file = self.find(name)
-            if file is None or is_remote(name) or PureWindowsPath(name).anchor:
+        rows = table.parse(lambda row: (row["path"], split_labels(row["label"]), row.get("subset", "")))
+        classes = set(map(class_spelling, {label for _, labels, _ in rows for label in labels}))
+        matches = defaultdict(list)
+        has_direct_paths = {True: False, False: False}
+        for name, labels, subset in rows:
+            file = self.find(name, labels)
+            # The name of a segment of Kinetics is unique, wherever its file lies.
+            if file is None or is_remote(name) or KINETICS_NAME.fullmatch(name):
                 continue
-            paths = (as_path(root) / forward_slashes(name) for root in (*self.bases, *self.roots))
-            folders = {composed(os.path.normpath(path.parent)) for path in paths}
-            folder = composed(os.path.normpath(as_path(file).parent))
-            is_in_place[name] = folder in folders or self._on_disk(name) is not None
+            # Absolute paths may come from several machines, so they are compared only within their folder.
+            is_absolute = bool(PureWindowsPath(name).anchor)
+            peers = str(PureWindowsPath(name).parent) if is_absolute else subset
+            offset = self._offset(name, file, classes)
+            if offset:
+                matches[is_absolute, peers].append((name, file, offset))
+            else:
+                has_direct_paths[is_absolute] = True
 
-        if not any(is_in_place.values()):
-            return []
-        return [name for name in is_in_place if not is_in_place[name]]
+        strays: dict[str, str] = {}
+        for (is_absolute, _), displaced in matches.items():
+            usual = "" if has_direct_paths[is_absolute] else mode(offset for _, _, offset in displaced)
+            strays |= {name: file for name, file, offset in displaced if offset != usual}
+        return strays
 
-    def refuse_strays(self, videos: Sequence[ListedVideo]) -> None:
-        """Raise ``UserError`` if videos have been matched with ``strays`` that are not in the folder of their class."""
-        files = {}
-        for video in videos:
-            is_in_class_folder = class_spelling(Path(video.path).parent.name) in map(class_spelling, video.labels)
-            if video.path and not is_in_class_folder:
-                files[video.names[0]] = video.path
+    def _offset(self, name: str, file: str, classes: Container[str] = ()) -> str:
+        """Describe the folders and the suffix by which a path differs from its file, or return "" if it is exact.
 
+        The folder of one of the ``classes`` is written as ``*``.
+        """
+        suffix = split_suffix(name)[1]
+        has_suffix = self.folders or suffix not in VIDEO_SUFFIXES or suffix in file.rpartition("/")[2].lower()
+        other_suffix = "" if has_suffix else split_suffix(file)[1]
+
+        paths = (as_path(root) / forward_slashes(name) for root in (*self.bases, *self.roots))
+        folders = {composed(os.path.normpath(path.parent)) for path in paths}
+        parent = as_path(file).parent
+        if composed(os.path.normpath(parent)) in folders:
+            return other_suffix
+        # A table and a root may spell the same folder differently.
+        if self._on_disk(name) == parent.resolve() / file.rpartition("/")[2]:
+            return ""
+
+        num_stated = 1 if PureWindowsPath(name).anchor else len(path_parts(name))
+        *parents, folder = ["", "", *file.split("/")][:-num_stated]
+        return "/".join([*parents, "*" if class_spelling(folder) in classes else folder, other_suffix])
+
+    def refuse_strays(self, table: LabelTable, files: Container[str] | None = None) -> None:
+        """Raise ``UserError`` if a table has ``strays``. With ``files``, only namesakes among these count."""
         problems = []
-        for name in self.strays(list(files)):
-            problems.append(
-                f"there is no video {name} where the other paths of its table lead. If it means {files[name]}, add "
-                "that folder to its path. Otherwise, restore the video or remove its rows."
-            )
+        for name, file in self.strays(table).items():
+            if files is None or file in files:
+                problems.append(
+                    f"{table.path}: there is no video {name} where the other paths lead. If it means {file}, correct "
+                    "its path. Otherwise, restore the video or remove its rows."
+                )
         raise_bad_rows(problems)
 
     def outside_roots(self, names: Sequence[str]) -> list[Path]:
@@ -149,13 +188,28 @@ class TableIndex(FileIndex):
             files = self.ending_in(path_parts(name))
             others = [file for file in files if file != video.path]
             # A replacement is in another index.
-            if not others or video.path not in files or self.relocated(name) or self.is_exact(name, video.path):
+            if not others or video.path not in files or self.relocated(name) or not self._offset(name, video.path):
                 continue
             classes = set(map(class_spelling, video.labels))
             if [file for file in files if class_spelling(Path(file).parent.name) in classes] != [video.path]:
                 hint = "Add its folder to the path, or set `videos` to the folder that holds only one of them."
                 problems.append(f"{name} matches both {video.path} and {others[0]}. {hint}")
         raise_bad_rows(problems)
+
+
+def refuse_missing(videos: Sequence[ListedVideo], index: FileIndex, listing: Listing) -> None:
+    """Raise ``UserError`` if a video has no file, unless it is from Kinetics, of which no copy is complete."""
+    missing = [video.names[0] for video in videos if not video.path and not video.reason]
+    source = first_few(listing.sources.values())
+    raise_bad_rows([f"{source}: {missing_video(name, index)}" for name in missing if not KINETICS_NAME.fullmatch(name)])
+
+
+def missing_video(name: str, index: FileIndex) -> str:
+    """Explain that a path in a table leads to no video."""
+    return (
+        f"there is no video {name} in {', '.join(index.roots)}. Correct its path or remove its rows. If all videos are "
+        "in another folder, pass --videos FOLDER."
+    )
 
 
 def file_index(dataset: DatasetConfig) -> FileIndex:

@@ -13,6 +13,9 @@ UNITS_HINT = (
     "or start_min (where 1.5 means 1:30)."
 )
 
+DURATION_TOLERANCE_SECONDS = 2.0
+"""Clips are often cut at keyframes, so they can be this much longer or shorter than annotated."""
+
 _UNIT_WORDS: dict[Unit, set[str]] = {
     "seconds": {"s", "ss", "sec", "secs", "second", "seconds"},
     "milliseconds": {"ms", "msec", "msecs", "millis", "millisecond", "milliseconds"},

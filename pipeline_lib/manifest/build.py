@@ -135,7 +135,7 @@ def read_configured_listing(name: str, dataset: DatasetConfig) -> Listing:
         if "--columns" not in str(error) and "--classes" not in str(error):
             raise
         raise UserError(
-            f"{error}\nThose are options of `fit`. Here, set `datasets.{name}.columns.ROLE=NAME` or "
+            f"{error}\nIn place of these options, set `datasets.{name}.columns.ROLE=NAME` or "
             f"`datasets.{name}.classes=[A,B]`, with --set or in a configuration file, where an empty NAME is ''."
         ) from error
 
@@ -145,7 +145,7 @@ def list_videos(name: str, dataset: DatasetConfig) -> tuple[Listing, list[Listed
     check_data(f"The manifest of {name}", [name], {name: dataset})
     _check_synthetic(dataset)
     listing = read_configured_listing(name, dataset)
-    videos = clean_listing(name, listing, dataset.num_splits)
+    videos = clean_listing(name, listing, dataset)
 
     settings = dataset.filter
     if listing.drawn or settings.prefer_usable:
@@ -275,8 +275,10 @@ def check_videos(
 
     row_findings = manifest_findings(columns, dataset.num_splits, dataset.has_boxes, origin, unit, listing.skipped)
     findings += label_findings + filter_findings(dataset.filter, columns) + mismatches
-    findings += footage_findings({video.id: probed[video.path] for video in accepted if video.path in probed})
     findings = with_unit(row_findings + findings, unit)
+    # The segments of a file share its footage, so they count as one video here.
+    names = ((video.names[0] if unit == "segment" else video.id, video.path) for video in accepted)
+    findings += footage_findings({name: probed[path] for name, path in names if path in probed})
     stats = {"files_found": index.num_files, "probed": len(probed) - num_cached, "cached": num_cached}
     return CheckedVideos(accepted, probes, columns, findings, unit, is_flip_safe, stats)
 

@@ -178,7 +178,7 @@ def _class_findings(columns: Columns, num_splits: int, num_pooled: int, unit: st
             f"Some classes have no {unit} in the {subset} subset{where}.",
             sum(not nearest.keys().isdisjoint(labels) for (labels,) in _accepted(columns, "labels")),
             f"They are kept, but cannot be {effect} there.",
-            "Check their spelling." if misspelled else "Label them in videos from more sources.",
+            "Check their spelling." if misspelled else f"Label them in {unit}s from more sources.",
             first_few(misspelled + unmatched, 10),
         )
 
@@ -218,7 +218,7 @@ def _split_finding(columns: Columns, num_splits: int, origin: SplitOrigin, unit:
                 leaks_into_validation |= subset == "validation"
 
     if not leaked and not origin.doubt and not origin.is_checked:
-        message = f"{origin.summary} Leakage was not checked: nothing tells which videos share a source."
+        message = f"{origin.summary} Leakage was not checked: nothing tells which {unit}s share a source."
         return Finding(SPLIT, "skipped", message, 0, origin.details)
     if not leaked:
         message = f"{origin.summary} {origin.doubt or 'No leakage was found.'}"
@@ -234,7 +234,7 @@ def _split_finding(columns: Columns, num_splits: int, origin: SplitOrigin, unit:
         advice = "The official split is kept for comparability. Check that its lists come from the same release."
     elif origin.is_recorded and leaks_into_validation:
         # A new split never moves a test video, so it cannot remove a leak into the test set.
-        advice += " If new videos have joined earlier groups, delete split.json beside the manifest to split anew."
+        advice += f" If new {unit}s have joined earlier groups, delete split.json beside the manifest to split anew."
     return Finding(SPLIT, "warning", message, len(leaked), origin.details, advice, first_few(groups, 10))
 
 

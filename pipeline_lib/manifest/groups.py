@@ -210,7 +210,9 @@ def _duplicates(
     return plain, _merge(plain, whole[similar_pairs(descriptors, _NEAR_IDENTICAL, mirrored).pairs])
 
 
-def _duplicate_findings(videos: Sequence[ListedVideo], plain: np.ndarray, copies: np.ndarray) -> Iterator[Finding]:
+def _duplicate_findings(
+    videos: Sequence[ListedVideo], plain: np.ndarray, copies: np.ndarray, unit: str
+) -> Iterator[Finding]:
     duplicates = []
     for rows in _members(copies):
         duplicates.append([videos[row].id for row in rows])
@@ -218,7 +220,7 @@ def _duplicate_findings(videos: Sequence[ListedVideo], plain: np.ndarray, copies
         yield Finding(
             "duplicates",
             "info",
-            "Copies of the same video are kept together in the split.",
+            f"Copies of the same {unit} are kept together in the split.",
             sum(map(len, duplicates)),
             "They may be re-encoded, resized or mirrored. Each counts in training and in the metrics.",
             examples=first_few(" = ".join(ids[:3]) for ids in duplicates),
@@ -235,7 +237,7 @@ def _duplicate_findings(videos: Sequence[ListedVideo], plain: np.ndarray, copies
         yield Finding(
             "contradicting_labels",
             "warning",
-            "Identical or nearly identical videos have different labels.",
+            f"Identical or nearly identical {unit}s have different labels.",
             num_videos,
             "Each copy keeps its label.",
             "Correct the labels, or remove the wrong copies.",
@@ -331,16 +333,16 @@ def _scene_doubt(divided: Sequence[ListedVideo], scene_gain: float) -> str:
 
 
 def _scene_findings(
-    videos: Sequence[ListedVideo], partition: np.ndarray, initial: np.ndarray, is_divided: np.ndarray
+    videos: Sequence[ListedVideo], partition: np.ndarray, initial: np.ndarray, is_divided: np.ndarray, unit: str
 ) -> Iterator[Finding]:
     divided = [videos[row] for row in np.flatnonzero(is_divided).tolist()]
     if divided:
         yield Finding(
             "one_scene",
             "info",
-            "Many videos show the same scene, so the metrics may not hold in other scenes.",
+            f"Many {unit}s show the same scene, so the metrics may not hold in other scenes.",
             len(divided),
-            "These videos look alike, as with one fixed camera, and are too many for one side of the split.",
+            f"These {unit}s look alike, as with one fixed camera, and are too many for one side of the split.",
             "To learn how the model does in another place, add videos of other scenes.",
             first_few(video.id for video in divided),
         )
@@ -350,7 +352,7 @@ def _scene_findings(
         yield Finding(
             "scenes",
             "info",
-            "Videos of the same scene are kept together in the split.",
+            f"{unit.capitalize()}s of the same scene are kept together in the split.",
             sum(map(len, scenes)),
             "They probably come from one recording.",
             "If they are unrelated, set `infer_groups: false`.",
@@ -409,7 +411,11 @@ def _group_names(videos: Sequence[ListedVideo], names: Sequence[str], partition:
 
 
 def group_videos(
-    videos: Sequence[ListedVideo], probes: Sequence[Probe], in_pool: Sequence[bool], dataset: DatasetConfig
+    videos: Sequence[ListedVideo],
+    probes: Sequence[Probe],
+    in_pool: Sequence[bool],
+    dataset: DatasetConfig,
+    unit: str = "video",
 ) -> Grouping:
     """Group the videos that a split must not separate: by given group, source in the file name, content and scene.
 
@@ -418,6 +424,7 @@ def group_videos(
         probes: The probe of each.
         in_pool: Whether each is still to be split. Those must not collapse into too few groups.
         dataset: Without ``infers_groups``, only given groups and identical files count.
+        unit: What the findings call a row, ``video`` or ``segment``.
     """
     grouping = Grouping()
     names = [video.group for video in videos]
@@ -433,7 +440,7 @@ def group_videos(
         links = similar_pairs([signatures["scene"]], SAME_SCENE)
 
     plain, copies = _duplicates(videos, probes, signatures)
-    grouping.findings += _duplicate_findings(videos, plain, copies)
+    grouping.findings += _duplicate_findings(videos, plain, copies, unit)
     partition = _merge(_partition_by(video.source for video in videos), _pairs_of(copies))
 
     pool = np.array(in_pool)
@@ -457,7 +464,7 @@ def group_videos(
         initial = partition
         is_named = np.array(names) != ""
         partition, is_divided = _merge_scenes(initial, is_named, links, classes, is_counted, min_groups)
-        grouping.findings += _scene_findings(videos, partition, initial, is_divided)
+        grouping.findings += _scene_findings(videos, partition, initial, is_divided, unit)
         if is_divided.any():
             divided = [videos[row] for row in np.flatnonzero(is_divided).tolist()]
             grouping.doubt = _scene_doubt(divided, _scene_gain(partition, links, classes))

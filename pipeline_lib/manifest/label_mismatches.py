@@ -10,6 +10,7 @@ from pipeline_lib.config.data import DatasetConfig
 from pipeline_lib.datasets.annotation_files import DOCUMENT, SUBSET_ALIASES, composed
 from pipeline_lib.datasets.matching import YOUTUBE_ID_LENGTH, FileIndex, match, unlisted_ids, video_stem
 from pipeline_lib.datasets.schema import UNLABELED, Finding, ListedVideo, Listing
+from pipeline_lib.datasets.times import DURATION_TOLERANCE_SECONDS
 from pipeline_lib.manifest.summarize import UNGROUPED
 from pipeline_lib.utils.errors import UserError, counted, first_few
 from pipeline_lib.video.content import printable
@@ -17,8 +18,6 @@ from pipeline_lib.video.probe import Probe
 
 # The fraction of a subset's videos that must have their folder's usual label for the folders to count as classes.
 _MIN_PURITY = 0.9
-# Clips are often cut at keyframes, so they can be slightly longer or shorter than annotated.
-_TOLERANCE_SECONDS = 2.0
 # Shorter class names occur in file names by chance.
 _MIN_NAME_LENGTH = 3
 _NUM_SAMPLED_NAMES = 200
@@ -265,7 +264,7 @@ def _duration_findings(videos: Sequence[ListedVideo], probes: Mapping[str, Probe
             excess = video.end - video.start - probe.seconds
         else:
             excess = probe.seconds - (video.end - video.start)
-        if excess > _TOLERANCE_SECONDS:
+        if excess > DURATION_TOLERANCE_SECONDS:
             examples.append(f"{video.id} ({video.start:g} to {video.end:g} s, in a file of {probe.seconds:.1f} s)")
     if examples:
         yield Finding(

@@ -11,8 +11,10 @@ from typing import Any
 
 from pipeline_lib.artifacts.layout import SPLIT, shard_names
 from pipeline_lib.config.data import DatasetConfig, Filter
-from pipeline_lib.datasets.annotation_files import composed
+from pipeline_lib.datasets.annotation_files import annotation_paths, composed
+from pipeline_lib.datasets.class_map import ClassMap
 from pipeline_lib.datasets.label_checks import warn_about_classes, warn_about_groups
+from pipeline_lib.datasets.label_tables import LabelTable
 from pipeline_lib.datasets.matching import FileIndex, match, video_stem
 from pipeline_lib.datasets.schema import (
     ACCEPTED,
@@ -21,6 +23,7 @@ from pipeline_lib.datasets.schema import (
     TEST,
     UNLABELED,
     Finding,
+    LabelNotes,
     ListedVideo,
     Listing,
     reject_unusable,
@@ -171,10 +174,11 @@ def match_files(videos: Sequence[ListedVideo], index: FileIndex, dataset: Datase
         stored_path = printable(path)
         reason = "" if stored_path == path else "unusable name: it is not UTF-8; rename it"
         matched.append(video._replace(path=stored_path, reason=video.reason or reason))
-    if isinstance(index, TableIndex) and (dataset.format == "table" or folders):
+    if isinstance(index, TableIndex):
         index.refuse_ambiguous(matched)
-        if dataset.format == "table":
-            index.refuse_strays(matched)
+        for file in annotation_paths(dataset).values() if dataset.format == "table" else ():
+            table = LabelTable(file, dataset.columns, LabelNotes(), needs_labels=False)
+            index.refuse_strays(table, {video.path for video in matched})
     return matched
 
 
@@ -227,17 +231,18 @@ def _with_printable_names(video: ListedVideo) -> ListedVideo:
     return video._replace(id=id, group=group, labels=tuple(map(composed, labels)))
 
 
-def clean_listing(name: str, listing: Listing, num_splits: int) -> list[ListedVideo]:
+def clean_listing(name: str, listing: Listing, dataset: DatasetConfig) -> list[ListedVideo]:
     """Normalize the names of the listed videos, note odd ones, and reject repeated videos and invalid labels."""
     if not listing.videos:
         raise UserError(f"{name}: the annotations list no video ({', '.join(listing.sources) or 'no file'}).")
     videos = [_with_printable_names(video) for video in listing.videos]
-    warn_about_classes({label for video in videos for label in video.labels}, listing.notes, listing.classes or ())
+    declared = ClassMap(dataset.classes).declared.union(listing.classes or ())
+    warn_about_classes({label for video in videos for label in video.labels}, listing.notes, declared)
     if "group" in listing.notes.columns.values():
         warn_about_groups({video.group for video in videos if video.group}, listing.notes)
 
     has_negatives = listing.has_negatives or listing.boxes or listing.keyframes
-    return reject_unusable(videos, num_splits, listing.classes, needs_label=not has_negatives)
+    return reject_unusable(videos, dataset.num_splits, listing.classes, needs_label=not has_negatives)
 
 
 def _status(video: ListedVideo, reason: str) -> str:
@@ -346,10 +351,11 @@ def group_and_split(
     """
     usable = {video.id: probes[video.path] for video in videos if not _reason(video, probes[video.path], dataset)}
     labeled = [video for video in videos if video.id in usable and UNLABELED not in video.subsets]
+    unit = sample_unit(listing.videos, dataset)
     grouping = Grouping()
     if labeled and (dataset.probe != "none" or dataset.infers_groups):
         in_pool = [video.id in pool for video in labeled]
-        grouping = group_videos(labeled, [usable[video.id] for video in labeled], in_pool, dataset)
+        grouping = group_videos(labeled, [usable[video.id] for video in labeled], in_pool, dataset, unit)
         groups = {video.id: group for video, group in zip(labeled, grouping.groups, strict=True)}
         videos = [video._replace(group=groups.get(video.id, video.group)) for video in videos]
 
@@ -358,10 +364,9 @@ def group_and_split(
     if not pool:
         summary.append("The split is as listed.")
     if not labeled and not pool:
-        summary = ["No video has a label, so there is nothing to split."]
+        summary = [f"No {unit} has a label, so there is nothing to split."]
 
     if pool:
-        unit = sample_unit(listing.videos, dataset)
         given_groups = {video.id: video.group for video in labeled}
         contents = {video.id: video.content_key(usable[video.id].content_digest) for video in labeled}
         videos = split_videos(videos, pool, given_groups, contents, dataset, output)
@@ -390,7 +395,7 @@ def group_and_split(
 
     details = []
     if grouping.evidence:
-        details.append(f"Videos that share {' or '.join(grouping.evidence)} form one group.")
+        details.append(f"{unit.capitalize()}s that share {' or '.join(grouping.evidence)} form one group.")
     if TEST in subsets:
         details.append("The test set is kept apart.")
 

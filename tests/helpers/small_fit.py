@@ -3,7 +3,10 @@
 import os
 import subprocess
 import sys
+from contextlib import suppress
 from pathlib import Path
+from typing import Any
+from unittest.mock import patch
 
 import av
 import cv2
@@ -52,3 +55,16 @@ def flowdistill(folder: Path, *words: str) -> str:
     done = subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout[-3000:] + done.stderr[-3000:]
     return done.stdout + done.stderr
+
+
+def start_fit(labels: Any, output: str | Path | None = None, **options: Any) -> Path:
+    """Call `fit`, interrupt it before it loads any encoder, and return the run, which has stored its options."""
+    from flowdistill import fit
+
+    with (
+        patch("flowdistill.fitting.fit.with_encoders", lambda spec, *_, **__: spec),
+        patch("flowdistill.fitting.fit.extract_features", side_effect=KeyboardInterrupt),
+        suppress(KeyboardInterrupt),
+    ):
+        fit(labels, output, **{"cores": 1} | options)
+    return Path(output or labels)

@@ -17,7 +17,7 @@ import psutil
 import pytest
 from model_card import run_script
 from sklearn.linear_model import RidgeClassifier
-from small_fit import CLASSES, flowdistill, square_frames, write_clips, write_video
+from small_fit import CLASSES, flowdistill, square_frames, start_fit, write_clips, write_video
 from tiny_backbones import tiny_backbone
 
 from flowdistill import FitResult, RunFeatures, fit, load_model
@@ -215,7 +215,7 @@ def test_a_run_on_a_dataframe_can_be_moved_and_keeps_integer_classes(
     monkeypatch.chdir(tmp_path)
     write_clips(Path("clips"), range(4))
     labels = pd.DataFrame({"path": sorted(Path("clips").glob("*/*.mp4")), "label": [0, 0, 0, 0, 1, 1, 1, None]})
-    fit(labels, "run", backbone="none", classes=np.arange(2), dry_run=True)
+    start_fit(labels, "run", backbone="none", classes=np.arange(2))
 
     Path("run").rename("moved")
     assert fit("moved").model.classes == ("0", "1")

@@ -25,7 +25,7 @@ from desktop import (
     press_ctrl_c,
     wait_until,
 )
-from small_fit import CLASSES, square_frames, write_clips, write_video
+from small_fit import CLASSES, square_frames, start_fit, write_clips, write_video
 from tiny_backbones import tiny_backbone
 
 import flowdistill
@@ -149,12 +149,12 @@ def test_fit_finds_recordings_that_were_moved_to_another_drive(tmp_path: Path, o
         write_video(video, square_frames("fall", seed))
     rows = [(str(video.relative_to(labels.parent)), LABELS["fall"], 0.2, 0.4) for video in videos]
     pd.DataFrame(rows, columns=["path", "label", "start", "end"]).to_csv(labels, index=False)
-    run("fit", labels, "-o", output, "--dry-run")
+    start_fit(labels, output)
     archive = other_drive / "Archiv 鼠"
     shutil.move(videos[0].parent, archive / "videos")
     assert main(["fit", str(output), "--dry-run"]) == 2
 
-    run("fit", output, "--videos", archive, "--dry-run")
+    start_fit(output, videos=archive)
     run("fit", output, "--dry-run")
     (archive / "videos/b.mp4").rename(archive / "videos/renamed.mp4")
     assert main(["fit", str(output), "--dry-run"]) == 2

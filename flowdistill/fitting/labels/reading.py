@@ -1,8 +1,6 @@
 """Read a folder of classes or a table as clips, and match them with their files (docs/labels.md)."""
 
-import os
 from collections import Counter
-from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, ClassVar
@@ -12,14 +10,14 @@ from flowdistill.runs.options import FitOptions, read_options
 from flowdistill.runs.spec import EncoderOptions, FitSpec, Footage
 from pipeline_lib.config.data import DatasetConfig
 from pipeline_lib.config.errors import parsed
-from pipeline_lib.datasets.annotation_files import raise_bad_rows, read_listing
+from pipeline_lib.datasets.annotation_files import as_annotations, read_listing
 from pipeline_lib.datasets.class_map import ClassMap
-from pipeline_lib.datasets.label_tables import LabelTable, refuse_project_file
-from pipeline_lib.datasets.matching import FileIndex, apply_filter, files_below, split_suffix
+from pipeline_lib.datasets.label_tables import LabelTable
+from pipeline_lib.datasets.matching import FileIndex, apply_filter
 from pipeline_lib.datasets.schema import TEST, UNLABELED, LabelNotes, ListedVideo, Listing
-from pipeline_lib.datasets.table_paths import TableIndex, file_index, table_folders
+from pipeline_lib.datasets.table_paths import file_index, refuse_missing, video_folders
 from pipeline_lib.manifest import steps
-from pipeline_lib.utils.errors import TooFewLabels, UserError, first_few
+from pipeline_lib.utils.errors import TooFewLabels, UserError
 from pipeline_lib.utils.storage import as_path, is_remote
 from pipeline_lib.video.content import read_shard_list
 
@@ -93,67 +91,32 @@ def _dataset(options: FitOptions, **source: Any) -> DatasetConfig:
     return dataset
 
 
-def _video_folders(table: Path, paths: Sequence[str]) -> list[str]:
-    """Return the folders to search for the videos of a table: its own, and any others that its paths lead to."""
-    folders = sorted({as_path(os.path.normpath(table.parent / path)).parent for path in paths})
-    outside = [folder for folder in folders if not folder.is_relative_to(table.parent) and folder.is_dir()]
-    needs_own_folder = len(outside) < len(folders) or not outside or not all(map(os.path.isabs, paths))
-
-    if len({folder.drive for folder in outside}) == 1:
-        common = as_path(os.path.commonpath(outside))
-        # Searching a whole disk would take too long.
-        if len(common.parts) > 2:
-            outside = [common]
-    return list(map(str, [table.parent, *outside] if needs_own_folder else outside))
-
-
-def missing_video(path: str, index: FileIndex) -> str:
-    """Explain that a path in a table leads to no video."""
-    return (
-        f"there is no video {path} in {', '.join(index.roots)}. Correct its path or remove its rows. If all videos are "
-        "in another folder, pass --videos FOLDER."
-    )
-
-
 def matched_videos(listing: Listing, index: FileIndex, dataset: DatasetConfig) -> list[ListedVideo]:
     """Filter and sort the listed videos, and find their files. Raise ``UserError`` if any is missing."""
-    videos = steps.clean_listing(DATASET_NAME, listing, num_splits=1)
+    videos = steps.clean_listing(DATASET_NAME, listing, dataset)
     videos = sorted(apply_filter(videos, dataset.filter), key=lambda video: video.id)
     videos = steps.match_files(videos, index, dataset)
-
-    source = first_few(listing.sources.values())
-    missing = [video.names[0] for video in videos if not video.path and not video.reason]
-    raise_bad_rows([f"{source}: {missing_video(path, index)}" for path in missing])
+    refuse_missing(videos, index, listing)
     return videos
 
 
-def _read_clips(dataset: DatasetConfig, index: FileIndex) -> Labels:
-    """Read clips with the importers of the workflow, so that they have the same labels as in ``distill``."""
-    listing = read_listing(dataset)
-    return Labels(dataset, listing, index, matched_videos(listing, index, dataset))
-
-
 def open_table(options: FitOptions, notes: LabelNotes) -> LabelTable:
-    """Open the table of a fit, and find its columns."""
-    table = LabelTable(as_path(options.labels), options.columns, notes, classes=ClassMap(options.classes))
-    if "path" not in table.columns:
-        raise table.missing("path")
-    return table
+    """Open the first table of a fit, and find its columns."""
+    return LabelTable(as_path(options.labels), options.columns, notes, classes=ClassMap(options.classes))
 
 
-def table_dataset(table: LabelTable, options: FitOptions, **defaults: Any) -> tuple[DatasetConfig, TableIndex]:
-    """Describe a table as a dataset with further ``defaults``, and index the videos that its paths may lead to."""
+def table_dataset(options: FitOptions, **defaults: Any) -> DatasetConfig:
+    """Describe the tables of a fit as a dataset with further ``defaults``."""
     if options.videos and not as_path(options.videos).is_dir():
         raise UserError(f"{options.videos} is not a folder. Name the videos with --videos, or pass --reset videos.")
 
-    folders = [options.videos] if options.videos else _video_folders(table.path, table.paths())
-    source = {"format": "table", "annotations": {"train": str(table.path)}, "videos": folders}
-    source |= {"columns": options.columns, "classes": options.classes}
-    dataset = _dataset(options, **source, **defaults)
-    return dataset, TableIndex(dataset.videos, bases=table_folders(dataset))
+    tables = list(map(as_path, options.all_labels))
+    source: dict[str, Any] = {"format": "table", "annotations": as_annotations(tables)}
+    source["videos"] = [options.videos] if options.videos else video_folders(tables, options.columns)
+    return _dataset(options, columns=options.columns, classes=options.classes, **source, **defaults)
 
 
-def _read_folder(folder: Path, options: FitOptions) -> Labels:
+def _folder_dataset(folder: Path, options: FitOptions) -> DatasetConfig:
     stored = None if is_remote(folder) else read_options(Path(folder))
     # A run may have been written into its own folder of classes.
     if stored and as_path(stored.labels).resolve() != folder.resolve():
@@ -170,21 +133,7 @@ def _read_folder(folder: Path, options: FitOptions) -> Labels:
                 f"--{name} applies only to a table, but {folder} is a folder. Pass a table of labels instead, or leave "
                 f"the option out. If the run has stored it, pass --reset {name}."
             )
-
-    files = files_below(str(folder))
-    # A run inside the folder has tables of its own.
-    runs = tuple(file.removesuffix("config.yaml") for file in files if file.endswith("/config.yaml"))
-    files = [file for file in files if not file.startswith(runs)]
-    for file in files:
-        refuse_project_file(file)
-
-    dataset = _dataset(options, format="folder", videos=[str(folder)])
-    labels = _read_clips(dataset, file_index(dataset))
-    for file in files:
-        if split_suffix(file)[1] in (".csv", ".tsv", ".json"):
-            message = "Only the names of the folders are labels. To use a table such as {}, pass it instead."
-            labels.listing.notes.warn(message, file)
-    return labels
+    return _dataset(options, format="folder", videos=[str(folder)])
 
 
 def lists_events(options: FitOptions) -> bool:
@@ -204,13 +153,16 @@ def read_labels(options: FitOptions) -> Labels:
     Raises:
         UserError: If the labels are malformed or have too few classes, or if a video that they name is missing.
     """
+    for path in map(as_path, options.all_labels):
+        if not path.exists():
+            raise UserError(f"{path} does not exist. Name your labels with `flowdistill fit LABELS -o RUN`.")
     path = as_path(options.labels)
-    if not path.exists():
-        raise UserError(f"{path} does not exist. Name your labels with `flowdistill fit LABELS -o RUN`.")
-    if path.is_dir():
-        labels = _read_folder(path, options)
-    else:
-        labels = _read_clips(*table_dataset(open_table(options, LabelNotes("table")), options))
+    dataset = _folder_dataset(path, options) if path.is_dir() and not options.more_labels else table_dataset(options)
+
+    # These are the importers of the workflow, so the clips have the same labels as in `distill`.
+    listing = read_listing(dataset)
+    index = file_index(dataset)
+    labels = Labels(dataset, listing, index, matched_videos(listing, index, dataset))
 
     if options.window:
         raise UserError("--window applies to recordings, but these videos are clips. Leave it out or --reset it.")

@@ -7,7 +7,6 @@ from pathlib import Path
 
 import av
 import numpy as np
-import pandas as pd
 import pytest
 from ffmpeg_command import ffmpeg
 from hypothesis import given, settings
@@ -16,7 +15,6 @@ from label_files import events_csv, manifest_of, read, summary, write
 
 from flowdistill.__main__ import main
 from flowdistill.events.recording import Recording, active, known
-from flowdistill.fitting.run_folder import open_run
 from flowdistill.frames.reader import packet_timing
 from flowdistill.inference.events import Event
 from pipeline_lib.manifest.summarize import read_findings
@@ -43,8 +41,8 @@ def test_every_run_of_fit_describes_the_current_labels(video_folder: Path, capfd
     assert "white (2 events, 4.0 s)" in capfd.readouterr().out
     write(video_folder / "a.csv", *rows, "short.mp4,black,5,6,north")
     assert main(command) == 0
-    assert "black (1 event, 1.0 s)" in capfd.readouterr().out
-    assert set(pd.read_parquet(open_run(run).manifest / "manifest.parquet")["group"]) == {"north", "south"}
+    screen = capfd.readouterr().out
+    assert "black (1 event, 1.0 s)" in screen and "north (1)" in screen and "south (1)" in screen
 
 
 def test_all_bad_events_are_reported_with_their_lines(video_folder: Path) -> None:

@@ -6,7 +6,7 @@ from pathlib import Path
 import pandas as pd
 import pytest
 import yaml
-from small_fit import write_clips
+from small_fit import start_fit, write_clips
 
 from flowdistill import DataWarning, UserError, fit
 from flowdistill.fitting.arguments import merge_options
@@ -33,7 +33,7 @@ def project(clips: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Non
 
 def configure(labels: str = "run", **options: object) -> FitSpec:
     """Store labels and options in a run that has no model yet, without extracting features."""
-    return open_run(fit(labels, "run", dry_run=True, cores=1, **options).run)
+    return open_run(start_fit(labels, "run", **options))
 
 
 def write_table(path: str = "labels.csv", prefix: str = "clips/") -> None:
@@ -52,7 +52,7 @@ def test_all_options_are_kept_when_the_labels_move() -> None:
     assert stored == {"labels": "../videos", "backbone": "none", "folds": 5}
 
 
-def test_a_run_with_a_model_switches_labels_only_with_force_and_a_dry_run_changes_nothing() -> None:
+def test_a_run_with_a_model_switches_labels_only_with_force_and_keeps_them_if_interrupted() -> None:
     configure("clips")
     Path("run/model.safetensors").touch()
     write_table()
@@ -60,6 +60,39 @@ def test_a_run_with_a_model_switches_labels_only_with_force_and_a_dry_run_change
         configure("labels.csv")
     assert configure("labels.csv", force=True, folds=2).num_folds == 3
     assert read_options(Path("run")).labels.endswith("/clips")
+
+
+@pytest.mark.parametrize("exists", [False, True])
+@pytest.mark.parametrize("as_dataframe", [False, True])
+def test_a_dry_run_stores_nothing(exists: bool, as_dataframe: bool) -> None:
+    def files() -> dict[Path, int]:
+        return {path: path.stat().st_mtime_ns for path in Path().rglob("*")}
+
+    write_table()
+    if exists:
+        configure("labels.csv")
+    before = files()
+    fit(pd.read_csv("labels.csv") if as_dataframe else "labels.csv", "run", folds=2, dry_run=True, cores=1)
+    assert files() == before
+
+
+def test_one_list_per_subset_is_stored_and_moved_with_the_run() -> None:
+    Path("project").mkdir()
+    Path("clips").rename("project/clips")
+    for seed, name in enumerate(("train.txt", "val.txt")):
+        Path("project", name).write_text(f"clips/fall/fall0{seed}x.mp4 0\nclips/rise/rise0{seed}x.mp4 1\n")
+    start_fit(["project/train.txt", "project/val.txt"], "project/run")
+
+    Path("project").rename("moved")
+    assert len(open_run(start_fit("moved/run")).footage) == 4
+    assert len(open_run(start_fit("moved/train.txt", "moved/run")).footage) == 2
+
+
+def test_the_advice_on_a_table_without_training_videos_works() -> None:
+    Path("a.csv").write_text("path,label,split\nfall00x.mp4,fall,val\nrise00x.mp4,rise,val\n")
+    with pytest.raises(UserError, match="--columns subset="):
+        configure("a.csv")
+    assert len(configure("a.csv", columns={"subset": ""}).footage) == 2
 
 
 def test_a_renamed_clip_is_an_error_that_names_it() -> None:
@@ -91,7 +124,7 @@ def test_a_run_that_is_moved_next_to_other_labels_does_not_guess_which_are_meant
         fit(moved, dry_run=True)
     config = moved / "config.yaml"
     config.write_text(config.read_text().replace("../labels.csv", Path("labels.csv").resolve().as_posix()))
-    assert len(open_run(fit(moved, dry_run=True).run).footage) == 4
+    assert len(open_run(start_fit(moved)).footage) == 4
 
 
 def test_config_edits_are_kept_and_a_misspelled_key_is_reported() -> None:
@@ -118,8 +151,8 @@ def test_a_run_is_not_mistaken_for_the_labels_of_another_run() -> None:
         fit("run", "other", dry_run=True)
 
     # A run that was written into its own folder of classes is still a folder of classes.
-    fit("clips", "clips", backbone="none", dry_run=True, cores=1)
-    assert len(open_run(fit("clips", "other", backbone="none", dry_run=True, cores=1).run).footage) == 4
+    start_fit("clips", "clips")
+    assert len(open_run(start_fit("clips", "other")).footage) == 4
 
 
 @pytest.mark.parametrize("name", ["config.yaml", "report.html", "model.safetensors"])
@@ -163,9 +196,9 @@ def test_leakage_and_rejected_videos_are_reported_to_the_caller() -> None:
 def test_a_list_with_absolute_paths_can_be_moved_with_its_clips() -> None:
     videos = sorted(Path("clips").absolute().glob("*/*.mp4"))
     pd.DataFrame({"path": videos, "label": [*"aabb"]}).to_csv("clips/list.csv", index=False)
-    fit("clips/list.csv", "clips/run", dry_run=True)
+    start_fit("clips/list.csv", "clips/run")
     Path("clips").rename("moved")
-    assert len(open_run(fit("moved/run", dry_run=True).run).footage) == 4
+    assert len(open_run(start_fit("moved/run")).footage) == 4
 
 
 def test_a_run_that_was_copied_without_its_videos_opens_from_its_cache() -> None:
@@ -183,7 +216,7 @@ def test_a_run_that_was_copied_without_its_videos_opens_from_its_cache() -> None
 
 @pytest.mark.parametrize(("subset", "num_folds"), [("train", 3), ("validation", 2), ("test", 2)])
 def test_a_held_out_set_lowers_the_default_number_of_folds(subset: str, num_folds: int) -> None:
-    Path("a.csv").write_text(f"path,label,subset\nfall00x.mp4,a,train\nrise00x.mp4,b,{subset}\n")
+    Path("a.csv").write_text(f"path,label,subset\nfall00x.mp4,fall,train\nrise00x.mp4,rise,{subset}\n")
     assert configure("a.csv").num_folds == num_folds
 
 

@@ -226,6 +226,9 @@ def test_an_ensemble_has_a_timeline_and_the_strictest_limits_of_its_members(tmp_
     middle = ensemble.predict(video, segment=(1, 2))
     assert middle.labels[0][0] == "green" and not middle.warning
 
+    assert "past the end" in ensemble.predict(video, segment=(1, 50)).warning
+    assert not np.allclose(ensemble.features(video, segment=(1, 2)), ensemble.features(video))
+
 
 def test_a_dataset_refuses_shards_with_other_settings_than_the_model(lab: Lab) -> None:
     lab.train("a")

@@ -5,11 +5,13 @@ from pathlib import Path
 
 import pytest
 import yaml
+from small_fit import write_clips
 
 from flowdistill import load_model
 from flowdistill.cli.app import run
 from flowdistill.runs.distill_folder import DistillFolder
 from flowdistill.workflow.distill_config import updated_config, write_config
+from pipeline_lib.artifacts.atomic import write_bytes
 from pipeline_lib.orchestration.load_config import library_project
 from pipeline_lib.orchestration.plan import load_plan
 from pipeline_lib.utils.errors import UserError
@@ -26,7 +28,7 @@ def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> DistillFolder:
     settings = {"preset": "small", "distill_weight": [0.5, 10], "seeds": [3, 1], "controls": True}
     folder = DistillFolder(Path("d3d"))
     write_config(
-        folder.config_file, updated_config(folder, Path("clips"), None, [{"distillations": {"mine": settings}}])
+        folder.config_file, updated_config(folder, [Path("clips")], None, [{"distillations": {"mine": settings}}])
     )
     return folder
 
@@ -128,7 +130,7 @@ def test_paths_follow_a_moved_or_copied_folder(
     Path("study/labels.csv").write_text("path,label\nclips/run/runa.mp4,run\n")
     Path("link").symlink_to("study")
     original = DistillFolder(Path("study/d3d"))
-    write_config(original.config_file, updated_config(original, Path("link/labels.csv"), None))
+    write_config(original.config_file, updated_config(original, [Path("link/labels.csv")], None))
     assert str(Path.cwd()) not in original.config_file.read_text()
 
     transfer(source, destination)
@@ -138,15 +140,15 @@ def test_paths_follow_a_moved_or_copied_folder(
         plan = load_plan(library_project(), [moved.config_file], requested=[])
         dataset = plan.configuration.datasets["mine"]
         assert plan.layout == moved.layout
-        assert (dataset.annotations, dataset.videos) == ({"all": str(project / "labels.csv")}, [str(project)])
-        write_config(moved.config_file, updated_config(moved, None, None))
+        assert (dataset.annotations, dataset.videos) == ({"train": str(project / "labels.csv")}, [str(project)])
+        write_config(moved.config_file, updated_config(moved, [], None))
 
 
 def test_a_copy_without_its_table_does_not_read_the_original(folder: DistillFolder) -> None:
     shutil.copytree("clips", "study/clips")
     Path("study/labels.csv").write_text("path,label\nclips/run/runa.mp4,run\n")
     original = DistillFolder(Path("study/d3d"))
-    write_config(original.config_file, updated_config(original, Path("study/labels.csv"), None))
+    write_config(original.config_file, updated_config(original, [Path("study/labels.csv")], None))
 
     shutil.copytree("study", "copy")
     Path("copy/labels.csv").unlink()
@@ -161,3 +163,30 @@ def test_no_table_of_the_user_is_overwritten(folder: DistillFolder, arguments: s
         Path(name, "split.csv").write_text("path,label\nrun/runa.mp4,run\n")
     with pytest.raises(UserError, match=r"overwrite.*split\.csv"):
         run(["distill", *arguments.split(), "--dry-run"])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("source", ["clips", "labels.csv"])
+def test_only_labeled_videos_make_the_manifest_stale(
+    source: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    write_clips(Path("clips"), range(5))
+    videos = sorted(Path("clips").glob("*/*"))
+    Path("labels.csv").write_text("".join(["path,label\n", *(f"{path},{path.parent.name}\n" for path in videos)]))
+    assert run(["distill", source, "-o", "d3d", "--cores", "1", "--until", "manifest"]) == 0
+
+    folder = DistillFolder(Path("d3d"))
+    write_bytes(folder.plan().replicate(folder.experiment()).metrics[0], b"{}")
+
+    def blames_the_manifest() -> bool:
+        caplog.clear()
+        folder.warn_if_stale()
+        # The metrics are made up, so some job is always pending.
+        assert "stale" in caplog.text
+        return "manifests/" in caplog.text
+
+    shutil.copy(videos[0], "clips/unrelated.mp4")
+    assert not blames_the_manifest()
+    shutil.copy(videos[0], videos[1])
+    assert blames_the_manifest()

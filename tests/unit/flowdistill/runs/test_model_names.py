@@ -37,7 +37,7 @@ def distill_folder(name: str) -> Path:
         for number in range(5):
             Path("clips", label, f"{label}{number}.mp4").touch()
     folder = DistillFolder(Path(name))
-    write_config(folder.config_file, updated_config(folder, Path("clips"), None))
+    write_config(folder.config_file, updated_config(folder, [Path("clips")], None))
     write_checked_json(folder.layout.metrics("distill_mine_baseline", 1, 0, "one"), {"metrics": {}})
     return save_network(folder.layout.weights("distill_mine_baseline", 1, 0))
 

@@ -12,7 +12,7 @@ from pipeline_lib.utils.errors import UserError
 
 
 def update(folder: Path, source: Path, video_folder: Path | None, settings: dict) -> str:
-    return updated_config(DistillFolder(folder), source, video_folder, [{"distillations": {"mine": settings}}])
+    return updated_config(DistillFolder(folder), [source], video_folder, [{"distillations": {"mine": settings}}])
 
 
 def save(folder: Path, source: Path, video_folder: Path | None, settings: dict) -> Path:
@@ -56,6 +56,7 @@ def test_the_file_follows_moved_videos_and_a_moved_folder(table: Path, tmp_path:
 
 def test_a_copy_gets_its_own_results_and_a_renamed_table_keeps_its_videos(table: Path, tmp_path: Path) -> None:
     folder = tmp_path / "run"
+    (tmp_path / "videos").mkdir()
     save(folder, table, tmp_path / "videos", {})
     copy = shutil.copytree(folder, tmp_path / "copy")
 

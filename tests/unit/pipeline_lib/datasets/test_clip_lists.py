@@ -22,7 +22,7 @@ def read(tmp_path):
 def test_paths_start_at_the_table_and_labels_and_times_are_optional(read, tmp_path):
     video = (tmp_path / "day1/a.mp4").as_posix()
     assert read("path\nday1/a.mp4\ngone.mp4\n") == [video, (tmp_path / "gone.mp4").as_posix()]
-    assert read("Video;label;start;end\nday1\\a.mp4;x;1,5;1:02\na;;;\n") == [Segment(video, 1.5, 62), video]
+    assert read("Video;label;start;end\nday1\\a.mp4;x;1,5;1:02\nday1/a;;;\n") == [Segment(video, 1.5, 62), video]
     assert read("video,probability_start,probability_stop\nday1/a.mp4,0.3,0.7\n") == [video]
 
 

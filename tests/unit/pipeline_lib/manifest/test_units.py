@@ -121,3 +121,25 @@ def test_whole_files_are_videos_even_if_their_length_is_limited(
     assert len(FILES) in counts(text, "video")
     assert not counts(text, "segment")
     assert not read_dataset(layout, "whole", [], 1).has_segments
+
+
+def test_unusual_footage_is_counted_once_per_file(videos: Path, tmp_path: Path) -> None:
+    folder = shutil.copytree(videos, tmp_path / "videos")
+    stretch = ["-i", videos / FILES[0], "-vf", "setsar=2", "-y", folder / FILES[0]]
+    subprocess.run([ffmpeg_executable(), "-v", "error", *stretch], check=True)
+    build(write_segments(tmp_path / "labels.csv", FILES), folder, tmp_path / "manifest")
+
+    findings = {finding.check: finding for finding in read_findings(tmp_path / "manifest")}
+    assert findings["pixel_aspect"].count == "1 video"
+
+
+def test_fit_and_the_workflow_name_a_segment_that_ends_after_its_file(videos: Path, tmp_path: Path) -> None:
+    table = write_segments(tmp_path / "labels.csv", FILES)
+    table.write_text(f"{table.read_text()}{FILES[0]},run,7,200\n")
+    build(table, videos, tmp_path / "workflow")
+    labels = read_labels(FitOptions(labels=str(table), videos=str(videos), kind="clips"))
+    fit_manifest.build_manifest(labels, 2, tmp_path / "fit", tmp_path / "probes.jsonl", 1)
+
+    for folder in ("workflow", "fit"):
+        findings = {finding.check: finding for finding in read_findings(tmp_path / folder)}
+        assert findings["durations"].count == "1 segment" and "200" in findings["durations"].examples

@@ -43,18 +43,23 @@ def test_several_labels_are_read(lines: tuple[str, ...], tmp_path: Path) -> None
 
 @pytest.mark.parametrize(
     "label",
-    ["walk, talk", "walk,sing", "Walk+Talk", "walk talk", "walk/talk", "walk and talk", "walk:talk", "[0, 1, 0]"],
+    ["walk, talk", "walk,sing", "Walk+Talk", "walk talk", "walk/talk", "walk and talk", "walk:talk", "walk 0.5 2.0"],
 )
-def test_other_lists_of_labels_are_refused(label: str, tmp_path: Path) -> None:
-    with pytest.raises(UserError, match=re.escape(label)):
-        read(clips_csv(tmp_path, "path,label", "a.mp4,walk", "b.mp4,talk", f'c.mp4,"{label}"'))
+def test_a_label_that_may_be_a_list_is_one_class_with_a_warning_unless_it_is_named(label: str, tmp_path: Path) -> None:
+    table = clips_csv(tmp_path, "path,label", "a.mp4,walk", "b.mp4,talk", f'c.mp4,"{label}"')
+    assert label in read(table).classes and repr(label) in summary(table)["Warning"]
+    assert not read(table, classes=[label, "*"]).listing.notes.messages()
+
+
+def test_a_vector_is_not_read_as_labels(tmp_path: Path) -> None:
+    with pytest.raises(UserError, match="vector"):
+        read(clips_csv(tmp_path, "path,label", "a.mp4,walk", 'c.mp4,"[0, 1, 0]"'))
 
 
 @pytest.mark.parametrize("separator", [",", " "])
-def test_class_lists_are_refused_even_if_no_class_occurs_alone(separator: str, tmp_path: Path) -> None:
+def test_class_lists_are_reported_even_if_no_class_occurs_alone(separator: str, tmp_path: Path) -> None:
     rows = (f'{first}{second}.mp4,"{first}{separator}{second}"' for first in "12" for second in "34")
-    with pytest.raises(UserError, match="list of classes"):
-        read(clips_csv(tmp_path, "path,label", *rows))
+    assert repr(f"1{separator}3") in summary(clips_csv(tmp_path, "path,label", *rows))["Warning"]
 
 
 def test_suspicious_class_names_are_kept_with_a_warning(tmp_path: Path) -> None:

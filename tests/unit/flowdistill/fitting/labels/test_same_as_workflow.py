@@ -2,7 +2,6 @@
 
 import csv
 import tempfile
-from contextlib import nullcontext
 from pathlib import Path
 
 import pytest
@@ -16,10 +15,7 @@ from pipeline_lib.artifacts.layout import MANIFEST
 from pipeline_lib.artifacts.tables import read_table
 from pipeline_lib.config.data import DatasetConfig
 from pipeline_lib.config.job_specs import ManifestSpec
-from pipeline_lib.datasets.annotation_files import read_listing
-from pipeline_lib.datasets.table_paths import file_index
 from pipeline_lib.manifest.build import build_manifest
-from pipeline_lib.manifest.steps import match_files
 from pipeline_lib.utils.errors import UserError
 
 FILES = [f"videos/day{day}/clip{number}.mp4" for day in (1, 2) for number in range(3)]
@@ -112,10 +108,6 @@ def test_negatives_and_a_partly_filled_subset_column_mean_the_same() -> None:
 @pytest.mark.parametrize(
     "changes",
     [
-        {"label": "walk, talk"},
-        {"label": "walk+talk"},
-        {"label": "walk talk"},
-        {"label": "walk 0.5 2.0;talk 1.0 3.5"},
         {"label": "annotated", "start": "0", "end": "5"},
         {"path": "clip2.mp4"},
         {"onset": "1", "offset": "2"},
@@ -131,25 +123,3 @@ def test_both_refuse_a_table_that_could_be_misread(changes: dict[str, str]) -> N
     ]
     rows[-1] |= changes
     assert read_both(rows) == (None, None)
-
-
-@pytest.mark.parametrize(("folder", "is_refused"), [("day2", True), ("talk", False)])
-def test_only_its_class_folder_can_hold_a_video_that_is_not_beside_the_others(
-    tmp_path: Path, folder: str, is_refused: bool
-) -> None:
-    for file in (tmp_path / "a.mp4", tmp_path / folder / "b.mp4"):
-        file.parent.mkdir(exist_ok=True)
-        file.touch()
-    table = tmp_path / "labels.csv"
-    table.write_text("path,label\na.mp4,walk\nb.mp4,talk\n")
-    dataset = DatasetConfig(format="table", annotations={"train": str(table)}, videos=[str(tmp_path)], probe="none")
-
-    def workflow() -> None:
-        match_files(read_listing(dataset).videos, file_index(dataset), dataset)
-
-    def fit() -> None:
-        read_labels(FitOptions(labels=str(table)))
-
-    for read in (workflow, fit):
-        with pytest.raises(UserError, match=r"b\.mp4") if is_refused else nullcontext():
-            read()
