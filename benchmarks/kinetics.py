@@ -18,6 +18,8 @@ We fixed this protocol before the run. Every usable clip counts, and all interva
    decoder takes ``STEPS`` steps of Adam on patches of standardized features, with one seed and the last weights. The
    control is a randomly initialized I3D with the same budget. The claims are that Simple is no better than all zeros,
    that Spatial beats Simple, and that PWC beats Spatial. We test them with paired intervals over the held-out classes.
+   In one pilot within the training classes, on 58 and 19 clips, Spatial beat all zeros by 0.32 pixels (standard error
+   0.14), so this budget can show an effect. We changed no setting after it.
 """
 
 import argparse
