@@ -31,7 +31,7 @@ from flowdistill.frames.views import View, sample_views
 from flowdistill.inference.averaging import average_members, to_probabilities
 from flowdistill.inference.limits import Limits, VideoProperties, WarningSummary
 from flowdistill.inference.prediction import Prediction
-from pipeline_lib.loading.jpeg import read_rgb
+from pipeline_lib.loading.jpeg import decode_rgb, read_encoded, stored_clips
 from pipeline_lib.loading.sampling import PADDING, ClipRequest, StoredVideo, first_duplicates, video_requests
 from pipeline_lib.video.in_memory import JpegVideo
 from pipeline_lib.video.single_pass import Track, decode_once
@@ -53,7 +53,8 @@ class Video(JpegVideo):
         if view.frame_offset:
             view = view.as_pairs(num_frames)
         pixels = np.zeros((view.num_frames, *view.size, 3), np.uint8)
-        read_rgb(self, 0, num_frames, [view], [pixels])
+        jpegs = read_encoded(self, 0, num_frames, stored_clips([view], num_frames))
+        decode_rgb(jpegs, num_frames, [view], [pixels])
 
         clip = pixels.astype(np.float32) / 127.5 - 1
         is_padded = view.indices(num_frames) == PADDING

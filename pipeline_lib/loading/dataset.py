@@ -12,6 +12,7 @@ import sys
 import threading
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, replace
 from functools import lru_cache
 from pathlib import Path
@@ -32,7 +33,15 @@ from pipeline_lib.loading.augmentations import (
     sample_mixup,
 )
 from pipeline_lib.loading.index import FLOW_STORED, ClipIndex, OpenShards
-from pipeline_lib.loading.jpeg import FrameCache, StoredFrameError, decode_motion, read_encoded, read_rgb
+from pipeline_lib.loading.jpeg import (
+    Encoded,
+    FrameCache,
+    StoredFrameError,
+    decode_motion,
+    decode_rgb,
+    read_encoded,
+    stored_clips,
+)
 from pipeline_lib.loading.sampling import (
     AUGMENTATION,
     BALANCING,
@@ -61,6 +70,8 @@ _MMAP_MIN_VIDEOS = 1_000_000
 _CACHED_BYTES = 2**30
 # Memory budget for prefetched batches: four per worker for D3D, one for MoDist (0.5 GB per batch on 8 GPUs).
 _WAITING_BYTES = 6 * 2**30
+# How many videos of a batch are read at a time.
+_READ_THREADS = 32
 
 
 class ClipReader:
@@ -139,10 +150,21 @@ class ClipReader:
         for position, request in enumerate(requests):
             by_video[request.video].append(position)
 
-        for video, batch_indices in by_video.items():
-            shard = self._shards[paths[index.shards[video]]]
+        def read_jpegs(video: int) -> list[Encoded]:
+            video_frames = int(index.video_frames[video])
+            clips: Sequence[ClipRequest] = [requests[i] for i in by_video[video]]
+            if name == "rgb":
+                clips = stored_clips(clips, video_frames)
+            return read_encoded(self._shards[paths[index.shards[video]]], int(first[video]), video_frames, clips)
+
+        # A strided clip takes one read per frame, and on a shared file system each read waits for a disk. Threads
+        # overlap those waits. A single video, or a dataset that fits into memory, is faster without them.
+        with ThreadPoolExecutor(_READ_THREADS) as pool:
+            map_videos = pool.map if len(by_video) > 1 and self.cache is None else map
+            jpegs = list(map_videos(read_jpegs, by_video))
+
+        for (video, batch_indices), clips in zip(by_video.items(), jpegs, strict=True):
             video_requests = [requests[i] for i in batch_indices]
-            first_frame = int(first[video])
             video_frames = int(index.video_frames[video])
             for batch_index, request in zip(batch_indices, video_requests, strict=True):
                 if request.pad_mode == "pad":
@@ -152,10 +174,9 @@ class ClipReader:
             out = [pixels[i] for i in batch_indices]
             try:
                 if name == "flow":
-                    clips = read_encoded(shard, first_frame, video_frames, video_requests)
                     decode_motion(clips, *self._shape(video), video_requests, out, cache)
                 else:
-                    read_rgb(shard, first_frame, video_frames, video_requests, out, cache)
+                    decode_rgb(clips, video_frames, video_requests, out, cache)
             except StoredFrameError as error:
                 raise UserError(
                     f"{paths[index.shards[video]]}: {error}. Delete the shard, and run the same target again."

@@ -195,19 +195,32 @@ def decode_frames(
     _write(((destinations, [image], shape) for destinations, image, shape in frames), requests, out)
 
 
-def read_rgb(
-    shard: "FrameSource",
-    first: int,
+def stored_clips(requests: Sequence[ClipRequest], video_frames: int) -> Sequence[ClipRequest]:
+    """Return the clips to read for the RGB clips of a video, which has ``video_frames`` stored frames.
+
+    If any frame lies between two stored frames, these are all clips rounded down, followed by all clips rounded up.
+    """
+    positions = np.array([request.positions(video_frames) for request in requests])
+    if not (positions % 1).any():
+        return requests
+
+    neighbors = []
+    for indices in (np.floor(positions), np.ceil(positions)):
+        neighbors += [replace(request, frames=tuple(row)) for request, row in zip(requests, indices, strict=True)]
+    return neighbors
+
+
+def decode_rgb(
+    clips: Sequence[Encoded],
     video_frames: int,
     requests: Sequence[ClipRequest],
     out: Sequence[np.ndarray],
     cache: FrameCache | None = None,
 ) -> None:
-    """Read and decode the RGB clips of one video. A frame between two stored frames is their linear blend.
+    """Decode the RGB clips of one video. A frame between two stored frames is their linear blend.
 
     Args:
-        shard: The shard, or the in-memory video, that holds the frames.
-        first: Index in ``shard`` of the video's first frame.
+        clips: The output of ``read_encoded`` for the ``stored_clips`` of the requests.
         video_frames: Number of stored frames of the video.
         requests: The clips, all of one length and size.
         out: One contiguous uint8 (T, H, W, 3) array per clip, written in place. Padded frames are left untouched.
@@ -216,18 +229,14 @@ def read_rgb(
     Raises:
         StoredFrameError: If a JPEG is invalid.
     """
-    positions = np.array([request.positions(video_frames) for request in requests])
-    weights = positions % 1
-    if not weights.any():
-        decode_frames(read_encoded(shard, first, video_frames, requests), requests, out, cache)
+    if len(clips) == len(requests):
+        decode_frames(clips, requests, out, cache)
         return
 
-    neighbors = []
-    for indices in (np.floor(positions), np.ceil(positions)):
-        neighbors += [replace(request, frames=tuple(row)) for request, row in zip(requests, indices, strict=True)]
     later_clips = [np.empty_like(clip) for clip in out]
-    decode_frames(read_encoded(shard, first, video_frames, neighbors), neighbors, [*out, *later_clips], cache)
+    decode_frames(clips, [*requests, *requests], [*out, *later_clips], cache)
 
+    weights = np.array([request.positions(video_frames) for request in requests]) % 1
     for request, clip, later, clip_weights in zip(requests, out, later_clips, weights.tolist(), strict=True):
         for frame, weight in enumerate(clip_weights[::-1] if request.reverse else clip_weights):
             if weight:

@@ -217,6 +217,12 @@ def read_at(descriptor: int, length: int, offset: int) -> bytes:
     return os.pread(descriptor, length, offset)
 
 
+def read_ahead(descriptor: int, length: int, offset: int) -> None:
+    """Start reading bytes of an open file in the background. Only Linux can, and a file system may ignore the hint."""
+    if sys.platform == "linux":
+        os.posix_fadvise(descriptor, offset, length, os.POSIX_FADV_WILLNEED)
+
+
 def try_lock(file: IO[Any]) -> bool:
     """Take an exclusive lock on an open file, or return False if another process holds it.
 

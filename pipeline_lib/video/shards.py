@@ -21,6 +21,7 @@ import hashlib
 import json
 import logging
 import os
+import threading
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
@@ -51,7 +52,7 @@ from pipeline_lib.artifacts.journal import (
 )
 from pipeline_lib.artifacts.provenance import Record
 from pipeline_lib.utils.errors import UserError, first_few
-from pipeline_lib.utils.platforms import read_at
+from pipeline_lib.utils.platforms import read_ahead, read_at
 
 logger = logging.getLogger(__name__)
 
@@ -73,7 +74,8 @@ _OFFSET_BYTES = 8
 _CHECKSUM_BYTES = 4
 # To save seeks, a read may include unused bytes up to this fraction of the requested frames. That keeps a single read
 # for a clip that skips every sixth frame, as when 30 fps are sampled at 25.
-_MAX_UNUSED = 0.25
+MAX_UNUSED = 0.25
+_OPEN_LOCK = threading.Lock()
 _HINT = "the rules extract_frames and extract_motion make it"
 # The dtypes of the video table, in ``ShardVideo`` field order.
 _COLUMNS = {
@@ -297,7 +299,7 @@ def _split_at_gaps(indices: Sequence[int], max_skipped: int) -> list[list[int]]:
 
 
 class Shard:
-    """Reader for a finished ``.h5`` shard. Holds a single file descriptor, which is fork-safe.
+    """Reader for a finished ``.h5`` shard. Holds a single file descriptor, which threads and forks can share.
 
     All returned data is verified against its checksums.
 
@@ -386,7 +388,7 @@ class Shard:
 
         # Offsets and checksums are so much smaller than frames that their reads can span long gaps.
         mean_frame_bytes = layout.num_bytes / layout.num_frames
-        max_skipped = int(_MAX_UNUSED * mean_frame_bytes / (_OFFSET_BYTES + _CHECKSUM_BYTES))
+        max_skipped = int(MAX_UNUSED * mean_frame_bytes / (_OFFSET_BYTES + _CHECKSUM_BYTES))
         frames = []
         for group in _split_at_gaps(positions, max_skipped):
             frames += self._read_group(group)
@@ -399,13 +401,13 @@ class Shard:
         rows = [position - first for position in positions]
 
         used_bytes = sum(offsets[row + 1] - offsets[row] for row in rows)
-        is_dense = offsets[-1] - offsets[0] <= (1 + _MAX_UNUSED) * used_bytes
+        is_dense = offsets[-1] - offsets[0] <= (1 + MAX_UNUSED) * used_bytes
         runs = [rows] if is_dense else _split_at_gaps(rows, max_skipped=0)
+        ranges = [(self._extents.blob + offsets[run[0]], offsets[run[-1] + 1] - offsets[run[0]]) for run in runs]
 
         frames = []
-        for run in runs:
+        for run, buffer in zip(runs, self._read_ranges(ranges), strict=True):
             start = offsets[run[0]]
-            buffer = memoryview(self._bytes(self._extents.blob + start, offsets[run[-1] + 1] - start))
             for row in run:
                 frame = buffer[offsets[row] - start : offsets[row + 1] - start]
                 if checksum([frame]) != checksums[row]:
@@ -416,23 +418,28 @@ class Shard:
     def _read_tables(self, first: int, count: int) -> tuple[list[int], list[int]]:
         """Read the ``count + 1`` offsets into ``blob`` and the ``count`` checksums of consecutive frames."""
         layout = self._extents
-        offsets = np.frombuffer(self._bytes(layout.offsets + _OFFSET_BYTES * first, _OFFSET_BYTES * (count + 1)), "<i8")
+        offsets_range = layout.offsets + _OFFSET_BYTES * first, _OFFSET_BYTES * (count + 1)
+        checksums_range = layout.checksums + _CHECKSUM_BYTES * first, _CHECKSUM_BYTES * count
+        offset_bytes, checksums = self._read_ranges([offsets_range, checksums_range])
+
+        offsets = np.frombuffer(offset_bytes, "<i8")
         # Validate first, since a corrupt offset could request the entire blob.
         if offsets[0] < 0 or offsets[-1] > layout.num_bytes or np.any(np.diff(offsets) < 0):
             raise self._damaged(first, "the frame offsets are invalid")
-
-        checksums = self._bytes(layout.checksums + _CHECKSUM_BYTES * first, _CHECKSUM_BYTES * count)
         return offsets.tolist(), np.frombuffer(checksums, "<u4").tolist()
 
-    def _bytes(self, offset: int, length: int) -> bytes:
-        """Read ``length`` bytes at a file offset."""
+    def _read_ranges(self, ranges: Sequence[tuple[int, int]]) -> list[memoryview]:
+        """Read (offset, length) ranges of the file. They are requested together, so that their latencies overlap."""
         with corruption_named(self.path, _HINT):
-            if self._descriptor is None:
-                self._descriptor = os.open(self.path, os.O_RDONLY)
-            data = read_at(self._descriptor, length, offset)
-        if len(data) != length:
+            with _OPEN_LOCK:
+                if self._descriptor is None:
+                    self._descriptor = os.open(self.path, os.O_RDONLY)
+            for offset, length in ranges[1:]:
+                read_ahead(self._descriptor, length, offset)
+            buffers = [memoryview(read_at(self._descriptor, length, offset)) for offset, length in ranges]
+        if sum(map(len, buffers)) != sum(length for _, length in ranges):
             raise CorruptFileError(self.path, "the frame data is truncated")
-        return data
+        return buffers
 
     def _damaged(self, position: int, what: str) -> CorruptFileError:
         """Build the error for a corrupt frame, naming its video if the table is still readable."""

@@ -1,5 +1,6 @@
 import os
 import pickle
+import threading
 
 import cv2
 import numpy as np
@@ -22,6 +23,7 @@ from pipeline_lib.loading.eval_clips import ProtocolClips
 from pipeline_lib.loading.index import OpenShards, build_index
 from pipeline_lib.loading.sampling import ClipRequest
 from pipeline_lib.utils.errors import UserError
+from pipeline_lib.video import shards
 from pipeline_lib.video.shards import Shard
 
 CPU = torch.device("cpu")
@@ -53,6 +55,25 @@ def test_the_index_keeps_videos_that_are_in_every_required_shard(packed):
     assert both.motion_bound == 4.0
     assert both.digest != rgb.digest
     assert len(index_of(packed, subset="validation")) == 4
+
+
+def test_the_videos_of_a_batch_are_read_at_the_same_time(packed, monkeypatch):
+    index = index_of(packed)
+    requests = [ClipRequest(video, 0, num_frames=4, crop=32, short_side=36) for video in range(8)]
+    alone = [ClipReader(index, ("rgb", "flow")).read([request]) for request in requests]
+
+    # No read returns until every video has issued one.
+    barrier = threading.Barrier(len(requests), timeout=30)
+    read_at = shards.read_at
+
+    def read_together(descriptor: int, length: int, offset: int) -> bytes:
+        barrier.wait()
+        return read_at(descriptor, length, offset)
+
+    monkeypatch.setattr(shards, "read_at", read_together)
+    batch = ClipReader(index, ("rgb", "flow")).read(requests)
+    for name in ("rgb", "flow"):
+        assert torch.equal(batch[name], torch.cat([clip[name] for clip in alone]))
 
 
 def test_missing_inputs_are_reported(packed, tmp_path):

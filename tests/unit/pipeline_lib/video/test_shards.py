@@ -216,6 +216,22 @@ def test_a_clip_reads_its_tables_once_and_each_run_of_frames_once(
     assert _read_counted(long_video[0], positions).num_reads == 2 + num_frame_reads
 
 
+def test_a_strided_clip_requests_all_its_frames_before_it_waits_for_one(long_video: tuple[Shard, list[bytes]]) -> None:
+    calls = mock.Mock()
+    calls.read_at.side_effect = shards.read_at
+    calls.read_ahead.side_effect = shards.read_ahead
+    with mock.patch.multiple(shards, read_at=calls.read_at, read_ahead=calls.read_ahead):
+        long_video[0].read_frames(range(0, 64, 8))
+
+    requested = set()
+    num_waits = 0
+    for name, arguments, _ in calls.mock_calls:
+        num_waits += name == "read_at" and arguments not in requested
+        requested.add(arguments)
+    # The reader waits once for the tables, and once for the frames.
+    assert num_waits == 2
+
+
 def test_a_strided_read_verifies_its_frames(long_video: tuple[Shard, list[bytes]], tmp_path: Path) -> None:
     shard, stored = long_video
     (tmp_path / "damaged.h5").write_bytes(shard.path.read_bytes().replace(stored[16], stored[16][::-1]))
