@@ -146,13 +146,16 @@ class Doctor:
         return f"{rate:.1f} clips/s of RGB and flow per core, without disk reads"
 
     def training(self) -> str:
-        """Time D3D's forward and backward pass. On a CPU, only run a small one."""
+        """Time D3D's forward and backward pass, with ``hardware.compile`` if it is set. A CPU only runs a small one."""
         prepare_torch(self.config.hardware, self.device)
         student, teacher = (
             to_device(TrainModule(build_network(self.spec.model, 400, modality, self.recipe.dropout)), self.device)
             for modality in ("rgb", "flow")
         )
         teacher.eval().requires_grad_(False)
+        if self.config.hardware.compile and self.device.type == "cuda":
+            student.compile()
+            teacher.compile()
         objective = DistillationObjective(self.spec.model_copy(update={"objective": Distillation()}))
 
         def run_pass(raw_batch: Outputs) -> None:

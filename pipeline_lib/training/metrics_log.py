@@ -1,6 +1,7 @@
 """Log a training: reproducible JSON lines (part of the artifact), TensorBoard events and phase timings (not)."""
 
 import json
+import logging
 import time
 from collections import deque
 from collections.abc import Iterator, Mapping
@@ -18,7 +19,12 @@ from pipeline_lib.config.training import Recipe
 from pipeline_lib.tracking.runs import RunLogger
 from pipeline_lib.utils.platforms import peak_memory_bytes
 
+logger = logging.getLogger(__name__)
+
 PHASES = ("data", "forward", "backward", "optimizer", "communication", "checkpoint", "validation")
+# A GPU is starved if it waits for this share of the time. The minimum keeps the loader's start from counting as that.
+_STARVED_SHARE = 0.2
+_STARVED_SECONDS = 120.0
 
 
 def cpu_seconds() -> float:
@@ -79,6 +85,7 @@ def tag(name: str) -> str:
         return f"validation/{name.removeprefix('validation_')}"
     special_tags = {
         "clips_per_second": "speed/clips_per_second",
+        "data_wait": "speed/data_wait",
         "gigabytes": "memory/gigabytes",
         "total": "train/loss",
     }
@@ -165,6 +172,8 @@ class MetricsLog:
         """Log from ``step`` on, and discard whatever an interrupted run has logged after it."""
         self._last_time = time.monotonic()
         self._last_step = step
+        self._last_data_seconds = 0.0
+        self._has_warned = False
         if self.path is None:
             yield
             return
@@ -182,22 +191,37 @@ class MetricsLog:
         self.content += (json.dumps({"step": step, **values}) + "\n").encode()
         self.run.log(step, {tag(name): value for name, value in {**values, **timings}.items()})
 
-    def step_done(self, step: int, lr: float) -> None:
-        """Advance the progress bar to ``step`` and, if due, log the mean losses and the learning rate."""
+    def step_done(self, step: int, lr: float, data_seconds: float) -> None:
+        """Advance the progress bar to ``step`` and, if due, log the mean losses, the learning rate and the speed.
+
+        ``data_seconds`` is how long this process has waited for its batches so far.
+        """
         if step % self.recipe.log_every == 0 or step == self.recipe.steps:
             values = {"lr": lr, **_over_labeled_clips(self.losses.take())}
             now = time.monotonic()
             rate = (step - self._last_step) * self.recipe.global_batch_size / (now - self._last_time)
+            data_wait = (data_seconds - self._last_data_seconds) / (now - self._last_time)
+            self._last_data_seconds = data_seconds
             self._last_time = now
             self._last_step = step
-            self.write(step, values, clips_per_second=rate, gigabytes=peak_gigabytes(self.device))
+            self.write(step, values, clips_per_second=rate, data_wait=data_wait, gigabytes=peak_gigabytes(self.device))
             # There is no loss if every step since the last line was skipped.
             self._notes["loss"] = f"loss {values['total']:.4g}" if "total" in values else ""
             if "teacher_top1" in values:
                 self._notes["teacher"] = f"teacher's train top1 {values['teacher_top1']:.2f}"
-            self._notes["speed"] = f"{rate:.0f} clips/s"
+            self._notes["speed"] = f"{rate:.0f} clips/s, {data_wait:.0%} waiting for data"
+            if self.device.type == "cuda" and data_wait > _STARVED_SHARE and data_seconds > _STARVED_SECONDS:
+                self._warn_of_starvation(data_wait)
         self.run.is_complete = step == self.recipe.num_steps
         self._advance(1)
+
+    def _warn_of_starvation(self, data_wait: float) -> None:
+        if self.path is not None and not self._has_warned:
+            logger.warning(
+                f"warning: the GPU waits for data {data_wait:.0%} of the time. Give the job more cores, with "
+                "`threads_per_gpu` in a profile or with --cores. If the disk is slow, set `hardware.local_disk`."
+            )
+        self._has_warned = True
 
     def validation_done(self, step: int, values: Mapping[str, float]) -> None:
         """Log the metrics of a validation, and show the main one in the progress bar."""

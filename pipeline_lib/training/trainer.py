@@ -141,7 +141,7 @@ class Trainer:
                 lr = learning_rate(self.schedule, self.step, num_steps)
                 stop = self._train_step(batches, lr)
                 self.step += 1
-                self.metrics.step_done(self.step, lr)
+                self.metrics.step_done(self.step, lr, self.times.seconds["data"])
                 self.collapse.step_done(self.step)
 
                 validated = self._validate()
@@ -202,6 +202,7 @@ class Trainer:
         for part in plan.parts[self.runtime.ranks.rank]:
             with self.times.phase("data"):
                 raw_batch = next(batches)
+            with self.times.phase("forward"):
                 batch = to_model_input(raw_batch, self.runtime.device)
             videos.append(raw_batch["videos"])
             for name, value in self._accumulate(batch, part).items():

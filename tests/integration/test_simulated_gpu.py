@@ -638,9 +638,11 @@ def flow(self, check=doctor.Doctor.flow):
     return check(self)
 
 doctor.Doctor.flow = flow
+# Compiling S3D-G would take many minutes.
+doctor.TrainModule.compile = lambda self: print("compiling")
 # The ranks of the NCCL check exchange real values. The other checks are too large for that.
 doctor.python_environment = lambda: os.environ | {variables}
-raise SystemExit(main(["doctor", "--seconds", "0", "--set", "output={output}"]))
+raise SystemExit(main(["doctor", "--seconds", "0", "--set", "output={output}", "--set", "hardware.compile=true"]))
 """
 
 
@@ -651,6 +653,7 @@ def test_doctor_checks_two_gpus_and_writes_their_rates(repository, tmp_path):
     done = subprocess.run(command, cwd=repository, env=variables, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
     assert "refused: tvl1" in done.stdout and "× 2 rank(s) (cuda)" in done.stdout
+    assert done.stdout.count("compiling") == 2
     rates = json.loads((tmp_path / "speeds.json").read_text())["rates"]
     assert set(rates) == {"gpu_pairs", "gpu_teraflops", "core_frames"} and all(rates.values())
 

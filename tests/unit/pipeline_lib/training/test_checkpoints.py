@@ -164,7 +164,7 @@ def test_logged_accuracies_are_over_the_labeled_clips_that_were_drawn(tmp_path, 
     with log.open(0):
         for labeled, correct in torch.tensor([num_labeled, num_correct]).T / 8:
             log.losses.add({"top1": correct, "teacher_top1": labeled, "labeled": labeled})
-        log.step_done(9, 0.1)
+        log.step_done(9, 0.1, data_seconds=0.0)
 
     accuracies = {"top1": sum(num_correct) / sum(num_labeled), "teacher_top1": 1} if any(num_labeled) else {}
     assert json.loads(log.content) == pytest.approx({"step": 9, "lr": 0.1, **accuracies})
@@ -205,7 +205,7 @@ def test_tensorboard_keeps_the_resumed_step_and_drops_earlier_runs(tmp_path):
 def test_the_progress_ends_with_the_last_validation_and_its_number_of_videos(tmp_path):
     log = metrics_log(tmp_path)
     with log.open(8):
-        log.step_done(9, lr=0.1)
+        log.step_done(9, lr=0.1, data_seconds=0.0)
         log.validation_done(9, {"validation_loss": 1.0, "validation_top1": 0.25, "validation_videos": 64})
         assert "0.25 on 64 videos" in log._progress.note
 

@@ -2,12 +2,16 @@
 
 import subprocess
 import sys
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 import torch
 
-from pipeline_lib.training.metrics_log import PhaseTimes
+from pipeline_lib.config.training import Recipe
+from pipeline_lib.tracking.runs import RunLogger
+from pipeline_lib.training import metrics_log
+from pipeline_lib.training.metrics_log import MetricsLog, PhaseTimes
 
 
 class Event:
@@ -42,6 +46,34 @@ def test_events_are_read_during_training_and_none_is_lost(monkeypatch: pytest.Mo
         assert len(times._pending) <= 2
     summary = times.summary()
     assert summary["forward"] == summary["backward"] == pytest.approx(1.0) and not times._pending
+
+
+@pytest.mark.parametrize(
+    ("device", "waits", "num_warnings"),
+    [("cuda", [40, 50, 60, 40], 1), ("cuda", [90, 1, 1, 1], 0), ("cuda", [10] * 20, 0), ("cpu", [40, 50, 60, 40], 0)],
+)
+def test_the_wait_for_data_is_logged_and_a_starved_gpu_is_reported_once(
+    tmp_path, monkeypatch, caplog, device, waits, num_warnings
+) -> None:
+    clock = SimpleNamespace(seconds=0.0)
+    monkeypatch.setattr(metrics_log, "time", SimpleNamespace(monotonic=lambda: clock.seconds))
+    monkeypatch.setattr(metrics_log, "peak_gigabytes", lambda _: 0.0)
+    recipe = Recipe(
+        source="", optimizer={}, schedule={"lr": 0.1}, steps=99, global_batch_size=1, sampling={}, log_every=1
+    )
+    run = RunLogger({"teacher": None}, tmp_path / "tensorboard")
+    shares = []
+    monkeypatch.setattr(run, "log", lambda _, values: shares.append(values["speed/data_wait"]))
+
+    log = MetricsLog(recipe, "test", torch.device(device), tmp_path / "metrics.jsonl", run)
+    with log.open(0):
+        for step in range(1, len(waits) + 1):
+            clock.seconds += 100
+            log.step_done(step, 0.1, data_seconds=sum(waits[:step]))
+
+    assert shares == pytest.approx([wait / 100 for wait in waits])
+    assert caplog.text.count("threads_per_gpu") == num_warnings
+    assert b"wait" not in log.content
 
 
 MEASURE_A_WORKER = r"""
