@@ -1,6 +1,7 @@
 """Run the workflow, estimate its cost, and print its results."""
 
 import logging
+import math
 import os
 import shlex
 import textwrap
@@ -245,7 +246,7 @@ def estimate(
     *,
     config: common.ConfigOptions,
 ) -> None:
-    """Estimate the jobs, disk space, compute time, host memory and read bandwidth of a target."""
+    """Estimate the jobs, disk space, compute time, cores, host memory and reads of a target."""
     from flowdistill.workflow.terminal import find_profile
     from pipeline_lib.orchestration.estimate import Limits, assumed_durations, speed_range, workload
     from pipeline_lib.orchestration.load_config import find_project
@@ -272,9 +273,7 @@ def estimate(
     for stages in zip(*(workload(plan, target, speeds) for speeds in bounds), strict=True):
         fast, slow = (asdict(stage) | {"days": limits.days(stage)} for stage in stages)
         del fast["recipe"], fast["sample_bytes"]
-        fast["host_gigabytes"] = limits.host_gigabytes(stages[0])
-        # A slower GPU needs less bandwidth, so this range starts with the pessimistic speed.
-        fast["read_megabytes_per_second"] = [limits.read_bandwidth(stage) for stage in reversed(stages)]
+        fast["needs"] = [needs._asdict() for needs in map(limits.needs, stages) if needs]
         fast["gpus_per_job"] = limits.placement(stages[0]).gpus if stages[0].gpu_hours else 0
         if fast["gpus_per_job"] > 1:
             fast["basis"] += f", on {fast['gpus_per_job']} GPUs"
@@ -283,7 +282,7 @@ def estimate(
         common.print_json(rows)
         return
 
-    trainings = [row for row in rows if row["host_gigabytes"]]
+    trainings = [row for row in rows if row["needs"]]
     totals = {}
     for key in keys:
         low = sum(row[key][0] or 0 for row in rows)
@@ -341,14 +340,18 @@ def doctor(
 
 
 def _training_needs(rows: list[dict[str, Any]]) -> str:
-    """Format the GPUs, host memory and read bandwidth of the estimate's training rows as a table."""
+    """Format the GPUs and the other needs of the estimate's training rows as a table."""
     from pipeline_lib.utils.text import text_table
 
     cells = []
     for row in rows:
-        bandwidth = _format_range(row["read_megabytes_per_second"])
-        cells.append([row["what"], str(row["gpus_per_job"]), f"{row['host_gigabytes']:.0f}", bandwidth])
-    return text_table(("name", "GPUs", "GB of RAM per node", "MB/s from disk"), cells, left=(0,))
+        fast, slow = row["needs"]
+        ranges = [
+            "–".join(f"{value:,}" for value in sorted({math.ceil(slow[key]), math.ceil(fast[key])})) for key in fast
+        ]
+        cells.append([row["what"], str(row["gpus_per_job"]), *ranges])
+    header = ("name", "GPUs", "cores per GPU", "GB of RAM per node", "MB/s from disk", "reads/s")
+    return text_table(header, cells, left=(0,))
 
 
 def _format_range(bounds: list[float | None]) -> str:

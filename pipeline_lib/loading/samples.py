@@ -1,17 +1,20 @@
 """Describe what the loader reads and returns for one training sample, without opening a shard.
 
-The trainer sizes its prefetching with these figures, and the estimate derives the decoding time, the read bandwidth and
-the host memory from them.
+The trainer sizes its prefetching with these figures, and the estimate derives the decoding time, the reads and the
+host memory from them.
 """
 
 from functools import cache
+from typing import NamedTuple
 
 import numpy as np
 
 from pipeline_lib.config.job_specs import TrainingSpec
 from pipeline_lib.config.registry import CHANNELS, streams
 from pipeline_lib.config.training import SamplingConfig
+from pipeline_lib.loading.jpeg import stored_clips
 from pipeline_lib.loading.sampling import PADDING, StoredVideo, num_uniform, random_request
+from pipeline_lib.video.shards import MAX_UNUSED
 
 # The number of distinct frames varies between clips only where they are interpolated or sampled from short segments.
 _NUM_DRAWS = 32
@@ -32,7 +35,7 @@ def _views(spec: TrainingSpec, modality: str) -> list[SamplingConfig]:
     return spec.objective.views(modality, spec.recipe.sampling)
 
 
-def num_channels(spec: TrainingSpec, modality: str) -> int:
+def _num_channels(spec: TrainingSpec, modality: str) -> int:
     """Return the channels of a modality's frames. Motion other than flow, such as flow edges, can have one."""
     if modality == "flow" and spec.motion_kind is not None:
         return len(spec.motion_kind.channels)
@@ -56,12 +59,37 @@ def sample_bytes(spec: TrainingSpec) -> dict[str, int]:
         for sampling in _views(spec, modality):
             whole_frame = sampling.resize if spec.objective.uses_whole_frames else None
             height, width = whole_frame or (sampling.crop, sampling.crop)
-            sizes[modality] += _clip_length(sampling, modality) * height * width * num_channels(spec, modality)
+            sizes[modality] += _clip_length(sampling, modality) * height * width * _num_channels(spec, modality)
     return sizes
 
 
-def decoded_frames(spec: TrainingSpec, modality: str, video: StoredVideo) -> float:
-    """Estimate the mean number of stored frames that one sample reads and decodes.
+class SampleReads(NamedTuple):
+    """The mean number of stored frames that one sample reads and decodes, and of the requests that this takes."""
+
+    frames: float
+    requests: float
+
+
+@cache
+def _clip_reads(sampling: SamplingConfig, modality: str, video: StoredVideo) -> SampleReads:
+    """Average the reads of a clip over clips that the loader's own sampler draws."""
+    num_frames = 0
+    num_requests = 0
+    for uniform in np.random.default_rng(0).random((_NUM_DRAWS, num_uniform(sampling))):
+        request = random_request(sampling, uniform, video, sample=0, label=-1, mirrored=False)
+        if modality == "rgb" and request.frame_offset:
+            request = request.as_pairs(video.num_frames)
+        clips = stored_clips([request], video.num_frames) if modality == "rgb" else [request]
+        frames = np.setdiff1d([clip.indices(video.num_frames) for clip in clips], [PADDING])
+
+        is_dense = np.ptp(frames) + 1 <= (1 + MAX_UNUSED) * len(frames)
+        num_frames += len(frames)
+        num_requests += 1 if is_dense else 1 + int(np.count_nonzero(np.diff(frames) > 1))
+    return SampleReads(num_frames / _NUM_DRAWS, num_requests / _NUM_DRAWS)
+
+
+def sample_reads(spec: TrainingSpec, modality: str, video: StoredVideo) -> SampleReads:
+    """Estimate the reads of one sample, apart from those of the shard's small tables.
 
     A clip that is longer than its video repeats frames, which are decoded once, and an interpolated frame needs both of
     its neighbors. The few frames that two views have in common by chance are counted twice.
@@ -71,20 +99,5 @@ def decoded_frames(spec: TrainingSpec, modality: str, video: StoredVideo) -> flo
         modality: One of its ``loaded_modalities``.
         video: A video of typical length and frame rate.
     """
-    return sum(_distinct_frames(sampling, modality, video) for sampling in _views(spec, modality))
-
-
-@cache
-def _distinct_frames(sampling: SamplingConfig, modality: str, video: StoredVideo) -> float:
-    """Count the stored frames of a clip, on average over clips that the loader's own sampler draws."""
-    num_frames = 0
-    for uniform in np.random.default_rng(0).random((_NUM_DRAWS, num_uniform(sampling))):
-        request = random_request(sampling, uniform, video, sample=0, label=-1, mirrored=False)
-        if modality == "rgb":
-            request = request.as_pairs(video.num_frames) if request.frame_offset else request
-            positions = request.positions(video.num_frames)
-        else:
-            positions = request.indices(video.num_frames)
-        neighbors = np.union1d(np.floor(positions), np.ceil(positions))
-        num_frames += int(np.count_nonzero(neighbors != PADDING))
-    return num_frames / _NUM_DRAWS
+    clips = [_clip_reads(sampling, modality, video) for sampling in _views(spec, modality)]
+    return SampleReads(sum(clip.frames for clip in clips), sum(clip.requests for clip in clips))

@@ -15,7 +15,7 @@ from pipeline_lib.orchestration.plan import Plan
 from pipeline_lib.orchestration.reruns import Reruns
 from pipeline_lib.planning.replicate import Replicate
 from pipeline_lib.utils.errors import UserError, counted, first_few
-from pipeline_lib.utils.suggestions import suggested_folder
+from pipeline_lib.utils.suggestions import suggest, suggested_folder
 
 
 def pending_distillations(reruns: Reruns) -> list[str]:
@@ -152,6 +152,11 @@ def describe_cost(reruns: Reruns) -> str:
         # A Hub model may not be downloaded yet, and a plug-in's model may not run on the meta device.
         return f"Time:   could not be estimated ({error})"
     lines = [f"Time:   {cost.duration} on {cost.machine}.", f"        {cost.assumption}"]
+    if cost.starved:
+        lines.append(
+            f"warning: With so few cores, the GPUs of {first_few(cost.starved, 3, ', ')} will probably wait for data. "
+            f"`{suggest('estimate')}` shows how many they need. On a cluster, raise `threads_per_gpu` in the profile."
+        )
     if not cost.gigabytes:
         return "\n".join(lines)
 

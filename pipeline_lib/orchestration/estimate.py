@@ -15,7 +15,7 @@ from typing import NamedTuple, Self
 
 from pipeline_lib.artifacts.checksums import read_checked_json
 from pipeline_lib.artifacts.manifest_summary import read_summary
-from pipeline_lib.config.data import MissingDataError, missing_data
+from pipeline_lib.config.data import MissingDataError, Motion, missing_data
 from pipeline_lib.config.experiments import Experiment
 from pipeline_lib.config.models import ModelConfig
 from pipeline_lib.config.motions import METHODS
@@ -26,7 +26,7 @@ from pipeline_lib.config.training import Recipe
 from pipeline_lib.datasets.annotation_files import annotation_paths, read_listing
 from pipeline_lib.datasets.matching import apply_filter
 from pipeline_lib.datasets.schema import all_keyframes
-from pipeline_lib.loading.samples import decoded_frames, loaded_modalities, num_channels, returned_frames, sample_bytes
+from pipeline_lib.loading.samples import loaded_modalities, returned_frames, sample_bytes, sample_reads
 from pipeline_lib.loading.sampling import StoredVideo, whole_length
 from pipeline_lib.orchestration.plan import Plan
 from pipeline_lib.orchestration.reruns import Reruns
@@ -47,14 +47,18 @@ FRAMES_PER_CORE = 250.0
 """Extraction throughput (decode, resize, JPEG encode) in 340×256 frames per second per core, on the same CPU."""
 GIGAFLOPS_PER_CORE = 20.0
 """Achieved training GFLOP/s of one 2.4 GHz core, measured with narrow models on EgoGestAR."""
+EVAL_GIGAFLOPS_PER_CORE = 55.0
+"""Achieved inference GFLOP/s of one 2.0 GHz core, measured with I3D on Kinetics."""
 TRAINED_FRAMES_PER_CORE = 1800.0
 """Frames per second that a core trains on, apart from the MACs. This limits small networks (measured at 48×48)."""
 STARTUP_SECONDS = 8.0
 """The CPU time that a job spends on imports and on opening its inputs."""
 CPU_TIME_RANGE = (0.5, 1.4)
 """The time that we assume for a fast and for a slow CPU, relative to the rates above."""
-BYTES_PER_PIXEL = 0.16
-"""Size of an RGB JPEG at quality 75, and of one channel of a flow JPEG at quality 95."""
+BYTES_PER_PIXEL = 0.15
+"""Size of an RGB JPEG at quality 75, measured on Kinetics. Most kinds of motion need as much for each channel."""
+MOTION_BYTES_PER_PIXEL = {"tvl1": 0.055, "raft": 0.055, "farneback": 0.09, "flow_edges": 0.37}
+"""The other kinds, measured on Kinetics at quality 95. RAFT is assumed to equal TV-L1, also as the source of edges."""
 ASPECT = 4 / 3
 FPS = 25.0
 RANK_GIGABYTES = 4.0
@@ -79,16 +83,18 @@ class Speeds:
 
 
 GPU_RANGE = (
-    Speeds(55.0, 1400.0, core_frames=3600.0),
+    Speeds(55.0, 1400.0, core_frames=2250.0),
     Speeds(30.0, 360.0, core_frames=1500.0),
 )
 """An optimistic and a pessimistic throughput. The GPU figures come from a roofline model and were not measured.
 
 The first entry is an H100 that reaches 50% of the roofline for D3D and 70% for TV-L1. The second is an A100 that
 reaches 33% and 50%. S3D-G is limited by memory bandwidth, so both are far below the peak TFLOP/s. In eager mode, the
-host needs at least 54 ms to launch the kernels for 6 clips, which limits the H100 further. The data loader takes 35 to
+host needs at least 54 ms to launch the kernels for 6 clips, which limits the H100 further. The data loader takes 57 to
 85 ms per clip of RGB and flow, depending on the CPU and on whether frames have to be resized.
 """
+MIN_PASS_SECONDS = 0.01
+"""The time that we assume for launching the kernels of a micro-batch, however small the network is."""
 A100_BANDWIDTH = 2039.0
 """Memory bandwidth of an A100 80GB SXM in GB/s. For a GPU with less, ``GPU_RANGE`` is reduced in proportion."""
 
@@ -97,8 +103,8 @@ A100_BANDWIDTH = 2039.0
 class StageCost:
     """Estimated cost of one stage. Hours are core-hours and GPU-hours, or None if they are unknown.
 
-    Only a training has a ``recipe``, the ``read_gigabytes`` that all its jobs read from the shards, and the
-    ``sample_bytes`` of one decoded sample in each modality.
+    Only a training has a ``recipe``, the ``read_gigabytes`` that all its jobs read from the shards in
+    ``read_requests``, and the ``sample_bytes`` of one decoded sample in each modality.
     """
 
     stage: str
@@ -111,6 +117,7 @@ class StageCost:
     rule: str = ""
     recipe: Recipe | None = None
     read_gigabytes: float = 0.0
+    read_requests: float = 0.0
     sample_bytes: Mapping[str, int] = field(default_factory=dict)
 
 
@@ -203,6 +210,15 @@ def _stored_size(plan: Plan, frame_format: str) -> tuple[int, float]:
     """Return the typical (height, width) of a frame format's frames."""
     config = plan.configuration.frame_formats[frame_format]
     return config.short_side, config.short_side * (1 if config.square else ASPECT)
+
+
+def _bytes_per_pixel(motion: Motion | None) -> float:
+    """Return the stored size of a pixel with all its channels, for a kind of motion or else for RGB."""
+    if motion is None:
+        return BYTES_PER_PIXEL
+    # `compress` keeps small motions that would otherwise be rounded away.
+    factor = 1.8 if motion.compress else 1.0
+    return factor * len(motion.channels) * MOTION_BYTES_PER_PIXEL.get(motion.method, BYTES_PER_PIXEL)
 
 
 def frames_per_video(plan: Plan, dataset: str, frame_format: str) -> float:
@@ -307,7 +323,6 @@ def _extraction(
     pixels = math.prod(_stored_size(plan, frame_format))
     # The measured rates are for frames of 340×256 pixels.
     scale = pixels / (340 * 256)
-    gigabytes_per_image = BYTES_PER_PIXEL * pixels / 1e9
 
     label = f"{dataset}/{frame_format}"
     frames = size.videos * length
@@ -316,13 +331,14 @@ def _extraction(
     seconds = _assumed_seconds(plan, dataset)
     if seconds:
         basis += f", assuming {seconds:g} s per video"
-    stages = [StageCost("frames", label, shards, frames * gigabytes_per_image, hours, 0.0, basis, "extract_frames")]
+    gigabytes = frames * pixels * BYTES_PER_PIXEL / 1e9
+    stages = [StageCost("frames", label, shards, gigabytes, hours, 0.0, basis, "extract_frames")]
 
     first_of_flow: dict[str, str] = {}
     for name in motions:
         motion = plan.configuration.motions[name]
         pairs = (size.train if motion.training_videos_only else size.videos) * length
-        stage = StageCost("motion", f"{label}/{name}", shards, pairs * len(motion.channels) * gigabytes_per_image)
+        stage = StageCost("motion", f"{label}/{name}", shards, pairs * pixels * _bytes_per_pixel(motion) / 1e9)
         stage.basis = f"{pairs:,.0f} pairs"
         stage.rule = "extract_motion" if motion.uses_gpu else "extract_motion_on_cpu"
         core_hours = pairs * scale / min(method.pairs_per_core for method in motion.methods) / 3600
@@ -339,22 +355,22 @@ def _extraction(
 
 
 @cache
-def _count_gmacs(model_json: str, num_frames: int, crop: int, in_channels: int) -> float:
+def _count_gmacs(model_json: str, num_frames: int, crop: int, in_channels: int, endpoint: str = "logits") -> float:
     from pipeline_lib.report.paper_tables.complexity import count
 
     model = ModelConfig.model_validate_json(model_json)
-    return count(model.name, num_frames, crop, in_channels=in_channels, options=model.options).gmacs
+    return count(model.name, num_frames, crop, in_channels=in_channels, options=model.options, endpoint=endpoint).gmacs
 
 
-def _gmacs(replicate: Replicate) -> float:
-    """Count the GMACs of one forward pass of a replicate's networks on a training clip."""
+def _gmacs(replicate: Replicate, endpoint: str = "logits") -> float:
+    """Count the GMACs of one forward pass of a replicate's networks on a training clip, up to an endpoint."""
     model = replicate.model.model_dump_json()
     sampling = replicate.recipe.sampling
     image_model = replicate.objective.frame_network
     gmacs = 0.0 if image_model is None else _count_gmacs(image_model.model_dump_json(), 1, sampling.crop, 3)
     for modality in streams(replicate.trained.modality):
         num_frames = sampling.num_frames * (2 if modality == "rgb" and sampling.frame_offset else 1)
-        gmacs += _count_gmacs(model, num_frames, sampling.crop, 2 if modality == "flow" else 3)
+        gmacs += _count_gmacs(model, num_frames, sampling.crop, 2 if modality == "flow" else 3, endpoint)
     return gmacs
 
 
@@ -362,7 +378,8 @@ def _with_hours(stage: StageCost, gmacs: float, speeds: Speeds | None) -> StageC
     if speeds:
         stage.gpu_hours = 2 * gmacs / (1000 * speeds.gpu_teraflops) / 3600
     else:
-        stage.cpu_hours = (stage.cpu_hours or 0.0) + 2 * gmacs / GIGAFLOPS_PER_CORE / 3600
+        gigaflops = GIGAFLOPS_PER_CORE if stage.recipe else EVAL_GIGAFLOPS_PER_CORE
+        stage.cpu_hours = (stage.cpu_hours or 0.0) + 2 * gmacs / gigaflops / 3600
     return stage
 
 
@@ -416,6 +433,9 @@ def training_cost(plan: Plan, replicate: Replicate, num_replicates: int, speeds:
     if recipe.epochs is not None:
         recipe = recipe.in_steps(round(dataset_size(plan, replicate.dataset).train * replicate.trained.train_fraction))
     gmacs = replicate.objective.passes * _gmacs(replicate) + (_gmacs(replicate.teacher) if replicate.teacher else 0.0)
+    if recipe.freeze_until is not None and not replicate.objective.is_frozen:
+        # The frozen layers have no backward pass, which would cost two forward passes.
+        gmacs -= 2 * _gmacs(replicate, recipe.freeze_until)
     num_samples = num_replicates * recipe.num_steps * recipe.global_batch_size
 
     stage = StageCost("training", replicate.experiment, num_replicates, rule=replicate.rule, recipe=recipe)
@@ -426,16 +446,22 @@ def training_cost(plan: Plan, replicate: Replicate, num_replicates: int, speeds:
     pixels = video.height * video.width
     cpu_seconds = 0.0
     for modality in loaded_modalities(spec):
-        num_decoded = num_samples * decoded_frames(spec, modality, video)
-        # A motion frame stores each channel as an image of its own.
-        images_per_frame = 1 if modality == "rgb" else num_channels(spec, modality)
-        stage.read_gigabytes += num_decoded * images_per_frame * pixels * BYTES_PER_PIXEL / 1e9
+        reads = sample_reads(spec, modality, video)
+        num_decoded = num_samples * reads.frames
+        stage.read_requests += num_samples * reads.requests
+        motion = spec.motion_kind if modality == "flow" else None
+        stage.read_gigabytes += num_decoded * pixels * _bytes_per_pixel(motion) / 1e9
         if speeds:
             cpu_seconds += num_decoded * pixels / 256**2 / speeds.core_frames
         else:
             cpu_seconds += num_samples * returned_frames(spec, modality) / TRAINED_FRAMES_PER_CORE
     stage.cpu_hours = cpu_seconds / 3600
-    return _with_hours(stage, gmacs * num_samples, speeds)
+
+    stage = _with_hours(stage, gmacs * num_samples, speeds)
+    if stage.gpu_hours:
+        num_passes = num_replicates * recipe.num_steps * len(recipe.micro_batch_sizes)
+        stage.gpu_hours = max(stage.gpu_hours, num_passes * MIN_PASS_SECONDS / 3600)
+    return stage
 
 
 def _evaluation(plan: Plan, replicate: Replicate, num_replicates: int, speeds: Speeds | None) -> StageCost:
@@ -492,6 +518,15 @@ def _rank_gigabytes(tensor_bytes: Sequence[int], num_workers: int) -> float:
 
 _SHARE_CORES = ("manifest", "extract_frames", "extract_motion", "extract_motion_on_cpu")
 """Rules whose jobs share the machine's cores, each using at most half (``cpu_threads`` in rules/resources.smk)."""
+
+
+class TrainingNeeds(NamedTuple):
+    """What one training job needs. The cores include the main process, and the memory is the peak on each node."""
+
+    cores_per_gpu: int
+    host_gigabytes: float
+    read_megabytes_per_second: float
+    reads_per_second: float
 
 
 @dataclass(frozen=True)
@@ -559,24 +594,33 @@ class Limits:
             threads = self.gpus.threads(stage.rule, self.placement(stage)) or threads
         return self.threads.get(stage.rule, threads)
 
-    def read_bandwidth(self, stage: StageCost) -> float | None:
-        """Return the MB/s that one training job must read to keep its GPUs busy, or None for any other job."""
-        if stage.recipe is None or not stage.gpu_hours:
-            return None
-        return 1000 * stage.read_gigabytes * self.placement(stage).gpus / (3600 * stage.gpu_hours)
+    def _num_workers(self, stage: StageCost) -> int:
+        """Return the data loader workers that a training job has for each of its GPUs."""
+        cores = self.cores or self.threads_per_node(stage)
+        return max(1, min(CORES_PER_GPU, cores // self.placement(stage).gpus_per_node) - 1)
 
-    def host_gigabytes(self, stage: StageCost) -> float | None:
-        """Estimate the peak host memory per node of a training job on GPUs, or return None for any other job."""
+    def needs(self, stage: StageCost) -> TrainingNeeds | None:
+        """Estimate what one training job needs to keep its GPUs busy, or return None for any other job."""
         if stage.recipe is None or not stage.gpu_hours:
             return None
         placement = self.placement(stage)
-        cores = self.cores or self.threads_per_node(stage)
-        num_workers = max(1, min(CORES_PER_GPU, cores // placement.gpus_per_node) - 1)
+        seconds = 3600 * stage.gpu_hours / placement.gpus
         batch_size = stage.recipe.micro_batch_sizes[0]
         if stage.recipe.sync_bn:
             batch_size = math.ceil(batch_size / placement.gpus)
         tensor_bytes = [batch_size * num_bytes for num_bytes in stage.sample_bytes.values()]
-        return placement.gpus_per_node * _rank_gigabytes(tensor_bytes, num_workers)
+
+        return TrainingNeeds(
+            cores_per_gpu=min(CORES_PER_GPU, 1 + math.ceil((stage.cpu_hours or 0.0) / stage.gpu_hours)),
+            host_gigabytes=placement.gpus_per_node * _rank_gigabytes(tensor_bytes, self._num_workers(stage)),
+            read_megabytes_per_second=1000 * stage.read_gigabytes / seconds,
+            reads_per_second=stage.read_requests / seconds,
+        )
+
+    def is_starved(self, stage: StageCost) -> bool:
+        """Return whether a stage is a training that more data loader workers would speed up."""
+        needs = self.needs(stage)
+        return needs is not None and 1 + self._num_workers(stage) < needs.cores_per_gpu
 
     def days(self, stage: StageCost) -> float | None:
         """Estimate the wall-clock days of a stage, or return None if its hours are unknown."""
@@ -592,9 +636,9 @@ class Limits:
             parallel = min(parallel, self.jobs)
         gpus = placement.gpus
         gpu_jobs = parallel if self.jobs is not None else min(stage.jobs, max(1, self.num_gpus // gpus))
-        cores = parallel * threads
-        if stage.gpu_hours and self.cores is not None:
-            cores = min(self.cores, CORES_PER_GPU * gpus * gpu_jobs)
+        cores: float = parallel * threads
+        if stage.gpu_hours:
+            cores = min(self.cores or math.inf, self._num_workers(stage) * gpus * gpu_jobs)
         # In GPU jobs the cores load data concurrently, so the slower of the two sets the time.
         return max(stage.cpu_hours / cores, stage.gpu_hours / (gpus * gpu_jobs)) / 24
 
@@ -607,7 +651,7 @@ class SpeedRange(NamedTuple):
 
 
 _ON_CPU = SpeedRange(
-    (None, None), f"This assumes that the jobs run on CPUs, at {GIGAFLOPS_PER_CORE:g} GFLOP/s per core."
+    (None, None), f"This assumes that the jobs run on CPUs, which train at {GIGAFLOPS_PER_CORE:g} GFLOP/s per core."
 )
 
 
@@ -648,12 +692,14 @@ class RemainingCost:
         gigabytes: The size of the frames and flow that will be written.
         machine: Where the jobs run.
         assumption: A sentence about the throughput behind ``hours``.
+        starved: The experiments whose GPUs would wait for data at either throughput.
     """
 
     hours: list[float]
     gigabytes: float
     machine: str
     assumption: str
+    starved: list[str]
 
     @property
     def duration(self) -> str:
@@ -718,4 +764,7 @@ def remaining_cost(reruns: Reruns) -> RemainingCost:
         hours = _wall_hours_on_cpu([(stage, pending_fraction(stage)) for stage in workloads[0]], limits)
         assumption = "The range goes from a fast desktop CPU to a slow server CPU, if nothing else is running."
     gigabytes = sum(pending_fraction(stage) * stage.gigabytes for stage in workloads[0])
-    return RemainingCost(hours, gigabytes, limits.about, assumption)
+    starved = {
+        stage.what for stages in workloads for stage in stages if pending_fraction(stage) and limits.is_starved(stage)
+    }
+    return RemainingCost(hours, gigabytes, limits.about, assumption, sorted(starved))

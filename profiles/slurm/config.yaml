@@ -53,11 +53,12 @@ set-resources:
   features: {runtime: "480 * min(attempt, 3)", mem_mb: "32000 * min(attempt, 3)", max_gres: "gpu:1"}
   time_inference: {runtime: 60, mem_mb: "16000 * min(attempt, 3)", max_gres: "gpu:1"}
   infer: {runtime: "240 * min(attempt, 3)", mem_mb: "16000 * min(attempt, 3)", max_gres: "gpu:1"}   # predict and features with --profile
+  write_report: {mem_mb: "16000 * min(attempt, 3)"}   # the boxes of UCF101-24 need more than the default
   # The most that a training may have. Each job requests only the GPUs that its recipe can use (docs/cluster-reference.md).
   train_teacher: &training
     max_gres: "gpu:8"                         # GPUs per node, or with their type: "gpu:a100:8"
     max_nodes: 1
-    threads_per_gpu: 8                        # cores that decode for each GPU
+    threads_per_gpu: 12                       # cores that decode for each GPU; `flowdistill estimate` shows the need
     # This does not grow with retries: most of them follow a time limit, and SLURM refuses more than a node has.
     mem_mb: max(32000, 2000 * threads)
     runtime: 1440
@@ -65,6 +66,6 @@ set-resources:
   train_baseline: *training
   distill: *training
   # MoDist's batches of 1,024 videos wait in shared and in pinned memory (`flowdistill estimate` shows what a job needs).
-  pretrain: {<<: *training, mem_mb: "max(32000, 3500 * threads)"}
+  pretrain: {<<: *training, mem_mb: "max(32000, 3000 * threads)"}
   load_weights: {max_gres: "gpu:1"}           # an experiment without training steps
-  finetune: {max_gres: "gpu:1", threads_per_gpu: 16, mem_mb: 64000, runtime: "480 * min(attempt, 3)", launcher: torchrun.sh}
+  finetune: {max_gres: "gpu:1", threads_per_gpu: 17, mem_mb: 64000, runtime: "480 * min(attempt, 3)", launcher: torchrun.sh}

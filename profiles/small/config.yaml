@@ -38,11 +38,11 @@ set-threads:
   features: 4
   time_inference: 4
   infer: 4
-  train_teacher: 8                            # cores for the data loader
-  train_baseline: 8
-  distill: 8
-  pretrain: 8
-  finetune: 8
+  train_teacher: 12                           # cores for the data loader
+  train_baseline: 12
+  distill: 12
+  pretrain: 12
+  finetune: 12
 
 # If the GPUs are in a separate partition, add `slurm_partition: gpu` to each rule below with `max_gres`.
 set-resources:
@@ -57,6 +57,7 @@ set-resources:
   features: {runtime: 120, mem_mb: "16000 * min(attempt, 3)", max_gres: "gpu:1"}
   time_inference: {runtime: 60, mem_mb: "16000 * min(attempt, 3)", max_gres: "gpu:1"}
   infer: {runtime: 120, mem_mb: "16000 * min(attempt, 3)", max_gres: "gpu:1"}   # predict and features with --profile
+  write_report: {mem_mb: "16000 * min(attempt, 3)"}   # the boxes of UCF101-24 need more than the default
   # Training memory does not grow with retries: most of them follow a time limit, and SLURM refuses more than a node has.
   # One process on one GPU: no `launcher` is needed.
   # The time limit grows from 4 to 24 hours, because the longest trainings need 400 hours on one GPU. If your partition

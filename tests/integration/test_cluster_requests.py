@@ -69,11 +69,11 @@ def requests(repository: Path, config: Path, profile: Path) -> dict[str, str]:
 def test_each_training_requests_what_it_uses_and_what_is_estimated(repository, config, monkeypatch, capsys):
     jobs = requests(repository, config, repository / "profiles/slurm")
     for name in ("teacher_k400", "baseline_k400", "d3d_k400"):
-        assert jobs[name] == "1 × gpu:8, 64 cores, 128000 MB"
-    assert jobs["modist_k400"] == "1 × gpu:8, 64 cores, 224000 MB"
+        assert jobs[name] == "1 × gpu:8, 96 cores, 192000 MB"
+    assert jobs["modist_k400"] == "1 × gpu:8, 96 cores, 288000 MB"
     for role in ("teacher", "baseline", "d3d_distill_weight_1"):
-        assert jobs[f"distill_gpu_{role}"] == "1 × gpu:2, 16 cores, 32000 MB"
-        assert jobs[f"distill_small_{role}"] == "1 × gpu:1, 8 cores, 32000 MB"
+        assert jobs[f"distill_gpu_{role}"] == "1 × gpu:2, 24 cores, 48000 MB"
+        assert jobs[f"distill_small_{role}"] == "1 × gpu:1, 12 cores, 32000 MB"
 
     monkeypatch.chdir(repository)
     assert main(["estimate", "distill_gpu", "--configfile", str(config), "--profile", "slurm", "--json"]) == 0
@@ -90,9 +90,9 @@ def test_a_copy_of_the_profile_can_allow_two_nodes_and_override_a_rule(repositor
     (tmp_path / "config.yaml").write_text(yaml.safe_dump(profile))
 
     jobs = requests(repository, config, tmp_path)
-    assert jobs["d3d_k400"] == "2 × gpu:8, 64 cores, 128000 MB"
-    assert jobs["modist_k400"] == "2 × gpu:8, 64 cores, 224000 MB"
-    assert jobs["distill_gpu_teacher"] == "1 × gpu:2, 16 cores, 32000 MB"
+    assert jobs["d3d_k400"] == "2 × gpu:8, 96 cores, 192000 MB"
+    assert jobs["modist_k400"] == "2 × gpu:8, 96 cores, 288000 MB"
+    assert jobs["distill_gpu_teacher"] == "1 × gpu:2, 24 cores, 48000 MB"
     assert jobs["baseline_k400"] == "1 × gpu:t4:1, 3 cores, 32000 MB"
 
 
@@ -110,7 +110,7 @@ def test_jobs_request_gpus_unless_the_device_is_the_cpu(profile, device, reposit
 def test_nothing_is_submitted_with_fewer_cores_than_a_job_needs(repository, config):
     options = ["--profile", repository / "profiles/slurm", "--cores", "4"]
     outcome = snakemake(repository, config, *options, "--", "distill_k400")
-    assert outcome.status != 0 and re.search("^error: .*--cores.* 64", outcome.text, re.MULTILINE), outcome.text
+    assert outcome.status != 0 and re.search("^error: .*--cores.* 96", outcome.text, re.MULTILINE), outcome.text
     assert not outcome.jobs
 
 

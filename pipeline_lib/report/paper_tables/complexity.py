@@ -8,6 +8,7 @@ from torch.utils.flop_counter import FlopCounterMode
 
 from pipeline_lib.config import model_registry
 from pipeline_lib.config.models import ModelConfig
+from pipeline_lib.models.base import LOGITS
 from pipeline_lib.models.build import build_model
 
 Counting = Literal["all", "weights"]
@@ -117,6 +118,7 @@ def count(
     in_channels: int = 3,
     counting: Counting = "all",
     options: dict[str, Any] | None = None,
+    endpoint: str = LOGITS,
 ) -> Count:
     """Count a model's parameters and MACs per clip with torch's FLOP counter on the meta device.
 
@@ -128,12 +130,13 @@ def count(
         in_channels: 3 for RGB, or 2 for flow.
         counting: ``"weights"`` excludes biases and normalization parameters, as the papers do.
         options: Overrides of the registered options.
+        endpoint: The last layer whose MACs count.
     """
     with torch.device("meta"), torch.no_grad():
         network = build_model(ModelConfig(name=name, options=options or {}), num_classes, in_channels)
         clip = torch.empty(1, in_channels, num_frames, side, side)
         with FlopCounterMode(display=False) as counter:
-            network.eval()(clip)
+            network.eval().forward_features(clip, [endpoint])
 
     min_ndim = 2 if counting == "weights" else 0
     parameters = sum(p.numel() for p in network.parameters() if p.dim() >= min_ndim)

@@ -278,9 +278,9 @@ def test_command_prints_a_table_and_json(
     rows = json.loads(capsys.readouterr().out)
     assert {row["stage"] for row in rows} == {"manifest", "frames", "motion", "training", "evaluation"}
     assert main(["estimate", "distill_k400", "--configfile", str(overlay), "--profile", "slurm", "--json"]) == 0
-    rows = {row["what"]: row for row in json.loads(capsys.readouterr().out) if row["host_gigabytes"]}
+    rows = {row["what"]: row for row in json.loads(capsys.readouterr().out) if row["needs"]}
     assert set(rows) == {"teacher_k400", "baseline_k400", "d3d_k400"}
-    slow, fast = rows["d3d_k400"]["read_megabytes_per_second"]
+    fast, slow = (needs["read_megabytes_per_second"] for needs in rows["d3d_k400"]["needs"])
     assert 0 < slow < fast
     assert main(["estimate", "distil_k400"]) == 2
     assert "distill_k400" in capsys.readouterr().err

@@ -15,7 +15,7 @@ from pipeline_lib.config.data import Motion
 from pipeline_lib.config.job_specs import TrainingSpec
 from pipeline_lib.config.objectives import BUILTIN_OBJECTIVES
 from pipeline_lib.config.proposals import TrainingBoxes
-from pipeline_lib.loading.samples import decoded_frames, loaded_modalities, sample_bytes
+from pipeline_lib.loading.samples import loaded_modalities, sample_bytes, sample_reads
 from pipeline_lib.loading.sampling import StoredVideo
 from pipeline_lib.orchestration.plan import load_plan
 from pipeline_lib.training.inputs import open_train_index, training_clips
@@ -76,11 +76,17 @@ def load(spec: TrainingSpec, packed: PackedSet) -> Counter[str]:
     clips.reader.cache = None
     counts: Counter[str] = Counter()
     read_at = shards.read_at
+    read_tables = shards.Shard._read_tables
     decode_jpeg = simplejpeg.decode_jpeg
 
     def counted_read(descriptor: int, length: int, offset: int) -> bytes:
         counts["read bytes"] += length
+        counts["reads"] += 1
         return read_at(descriptor, length, offset)
+
+    def counted_tables(shard: shards.Shard, first: int, count: int) -> tuple[list[int], list[int]]:
+        counts["table reads"] += 2
+        return read_tables(shard, first, count)
 
     def counted_decode(jpeg: memoryview, color: str, **options: object) -> object:
         counts["decoded bytes"] += len(jpeg)
@@ -89,6 +95,7 @@ def load(spec: TrainingSpec, packed: PackedSet) -> Counter[str]:
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(shards, "read_at", counted_read)
+        patch.setattr(shards.Shard, "_read_tables", counted_tables)
         patch.setattr(simplejpeg, "decode_jpeg", counted_decode)
         for sample in range(NUM_SAMPLES):
             batch = clips[sample]
@@ -113,11 +120,18 @@ def test_the_loader_reads_little_more_than_it_decodes(loaded: list[Loaded]) -> N
 
 def test_the_estimate_counts_the_frames_that_the_loader_decodes(loaded: list[Loaded]) -> None:
     for spec, counts in loaded:
-        estimated = sum(decoded_frames(spec, modality, VIDEO) for modality in loaded_modalities(spec))
+        estimated = sum(sample_reads(spec, modality, VIDEO).frames for modality in loaded_modalities(spec))
         actual = (counts["rgb frames"] + counts["flow frames"]) / NUM_SAMPLES
         # The estimate ignores that two views may overlap, and that a keyframe may be close to the end of its video.
         is_approximate = spec.objective.name == "modist" or spec.objective.needs_keyframes
         assert actual == pytest.approx(estimated, rel=0.15 if is_approximate else 0.02), spec.experiment
+
+
+def test_the_estimate_counts_the_requests_of_the_loader(loaded: list[Loaded]) -> None:
+    for spec, counts in loaded:
+        estimated = sum(sample_reads(spec, modality, VIDEO).requests for modality in loaded_modalities(spec))
+        actual = (counts["reads"] - counts["table reads"]) / NUM_SAMPLES
+        assert actual == pytest.approx(estimated, rel=0.3), spec.experiment
 
 
 def test_the_estimated_size_of_a_sample_is_that_of_its_pixels(loaded: list[Loaded]) -> None:

@@ -98,9 +98,9 @@ def test_the_estimate_is_for_the_gpu_and_the_disk_of_this_machine(monkeypatch: p
         write_checked_json(reruns.layout.speeds(), {"gpu": name, "rates": {"gpu_teraflops": 50.0}})
         assert (remaining_cost(reruns) == cost) == (name == "H100")
 
-    assert "warning" not in describe_cost(reruns)
+    assert "not fit" not in describe_cost(reruns)
     monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=0.9e9 * cost.gigabytes))
-    assert "warning" in describe_cost(reruns)
+    assert "not fit" in describe_cost(reruns)
 
 
 @pytest.mark.slow
@@ -115,6 +115,16 @@ def test_the_summary_names_the_teacher_of_a_hub_model(tmp_path: Path) -> None:
 
     summary = describe_distillation(reruns, "mine")
     assert re.search(r"teacher.*r2plus1d_18", summary) and re.search(r"Time: +about", summary)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("cores", [4, 12])
+def test_a_run_warns_at_its_start_if_the_cores_cannot_feed_the_gpu(monkeypatch: pytest.MonkeyPatch, cores: int) -> None:
+    pretend_gpus(Path.cwd(), monkeypatch, "0, GPU-a", name="H100", bandwidth=3350)
+    plan = load_plan(None, changes={"datasets": listed("kinetics400", train="ab", validation="ab")})
+    reruns = Reruns(plan, Flags(is_local=True, cores=cores))
+    reruns.request([plan.layout.report("distill_k400")])
+    assert bool(re.search("warning.*d3d_k400", describe_cost(reruns))) == (cores == 4)
 
 
 def test_missing_subsets_and_classes_are_found_after_the_manifest() -> None:
