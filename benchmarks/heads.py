@@ -24,7 +24,7 @@ from synthetic_features import SPEC, SyntheticFeatures, cross_validate
 
 from flowdistill.fitting.clips import predictions_table, summarize
 from flowdistill.fitting.report import clips_report
-from flowdistill.runs.held_out import write_predictions
+from flowdistill.runs.held_out import tabulate_predictions, write_clips
 from pipeline_lib.artifacts.atomic import write_bytes
 from pipeline_lib.artifacts.checksums import write_checked_json
 from pipeline_lib.artifacts.layout import SUMMARY
@@ -67,7 +67,7 @@ def measure(num_videos: int, multi_label: bool) -> dict[str, float]:
         write_checked_json(folder / SUMMARY, {"digest": "", "classes": results.classes, "findings": [split]})
         page = clips_report(results, predictions, features, SPEC.model_copy(update={"manifest": folder}))
         write_bytes(folder / "report.html", page.encode())
-        write_predictions(folder / "held_out.csv", predictions, results.classes)
+        write_clips(folder / "held_out.csv", tabulate_predictions(predictions, results.classes))
     return {
         "cpu_seconds": round(time.process_time() - start),
         "heads_cpu_seconds": round(heads_seconds),

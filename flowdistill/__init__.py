@@ -25,6 +25,7 @@ if TYPE_CHECKING:
     from flowdistill.fitting.fit import fit
     from flowdistill.fitting.result import DataWarning, FitResult
     from flowdistill.fitting.run_features import RunFeatures
+    from flowdistill.fitting.scoring import Evaluation, evaluate
     from flowdistill.flow.in_memory import compute_flow
     from flowdistill.frames.views import View
     from flowdistill.inference.load import create_model, load_model
@@ -48,6 +49,7 @@ __all__ = [
     "ClipDataset",
     "DataWarning",
     "DistillationLoss",
+    "Evaluation",
     "FitResult",
     "FrozenEncoder",
     "HeadOptions",
@@ -60,6 +62,7 @@ __all__ = [
     "View",
     "compute_flow",
     "create_model",
+    "evaluate",
     "fit",
     "list_models",
     "load_model",
@@ -76,6 +79,7 @@ _MODULES = {
     "ClipDataset": "flowdistill.clip_dataset",
     "DataWarning": "flowdistill.fitting.result",
     "DistillationLoss": "pipeline_lib.objectives.distillation_loss",
+    "Evaluation": "flowdistill.fitting.scoring",
     "FitResult": "flowdistill.fitting.result",
     "FrozenEncoder": "flowdistill.encoders.base",
     "HeadOptions": "flowdistill.runs.spec",
@@ -88,6 +92,7 @@ _MODULES = {
     "View": "flowdistill.frames.views",
     "compute_flow": "flowdistill.flow.in_memory",
     "create_model": "flowdistill.inference.load",
+    "evaluate": "flowdistill.fitting.scoring",
     "fit": "flowdistill.fitting.fit",
     "list_models": "pipeline_lib.plugins",
     "load_model": "flowdistill.inference.load",

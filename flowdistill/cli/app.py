@@ -49,7 +49,7 @@ _PANELS: dict[str, list[Any]] = {
     "Check and clean up": [workflow.doctor, maintenance.gc, maintenance.verify, maintenance.provenance],
 }
 # These start or prepare Snakemake's jobs, which need bash and POSIX signals.
-_WORKFLOW_COMMANDS = ("distill", "run", "status", "estimate", "doctor", "train", "evaluate")
+_WORKFLOW_COMMANDS = ("distill", "run", "status", "estimate", "doctor", "train")
 
 for panel, commands in _PANELS.items():
     for command in commands:

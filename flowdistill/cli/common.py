@@ -60,6 +60,17 @@ Model = Annotated[
 Experiment = Annotated[str, Option(help="An experiment, or a model in a folder of `distill`, such as d3d/baseline.")]
 Protocol = Annotated[str | None, Option(help="Evaluation protocol.", show_default="the experiment's")]
 
+VideoFolder = Annotated[
+    Path | None, Option(metavar="FOLDER", help="The folder of a table's videos.", show_default="the table's")
+]
+Classes = Annotated[
+    list[str] | None, Option(metavar="NAME[=CLASS],…", help="Select and rename labels or columns. * keeps all others.")
+]
+Columns = Annotated[
+    list[str] | None,
+    Option(metavar="ROLE=NAME,…", help="The names of your columns, as in start=tmin,end=tmax,group=site."),
+]
+
 Root = Annotated[Path, Option(help="The output folder of the workflow.")]
 Plugins = Annotated[list[Path] | None, Option("--plugin", help="A plug-in that defines the model. Can be repeated.")]
 Backbone = Annotated[Path | None, Option(help="Where to find the backbone of a model from `fit`, if you moved it.")]
@@ -232,7 +243,7 @@ class ModelOptions(WeightsOptions):
         from pipeline_lib.datasets.matching import VIDEO_SUFFIXES
 
         if Path(models[0]).suffix.lower() in VIDEO_SUFFIXES:
-            raise UserError(f"{models[0]} is a video. Name the model first, as in `flowdistill predict MODEL VIDEO`.")
+            raise UserError(f"{models[0]} is a video. Name the model first, and then the videos.")
         if self.root and all(Path(name).exists() for name in models):
             # An experiment takes precedence over a folder of the same name.
             reject_options(models[0], root=not Layout(self.root).evaluated(Path(models[0]).name, 1, 0))
@@ -315,6 +326,23 @@ def parse_clips(text: str) -> int | Literal["all_frames"]:
     if not (text.isdecimal() and int(text) > 0):
         raise UserError(f"--clips {text}: expected a positive integer or all_frames.")
     return int(text)
+
+
+def parse_classes(options: list[str] | None) -> list[str] | None:
+    """Parse the values of ``--classes``."""
+    return [name.strip() for option in options or () for name in option.split(",") if name.strip()] or None
+
+
+def parse_columns(options: list[str] | None) -> dict[str, str] | None:
+    """Parse the values of ``--columns`` into the column of each role."""
+    columns = {}
+    for option in options or ():
+        for pair in option.split(","):
+            role, separator, name = pair.partition("=")
+            if not separator:
+                raise UserError(f"--columns: write `{pair}` as ROLE=NAME, as in group=site.")
+            columns[role.strip()] = name.strip()
+    return columns or None
 
 
 def parse_parameters(text: str) -> dict[str, Any]:

@@ -35,9 +35,7 @@ def distill(
         ),
     ],
     output: Annotated[Path | None, common.output_option("The folder for the configuration and the results.")] = None,
-    videos: Annotated[
-        Path | None, Option(metavar="FOLDER", help="The folder of a table's videos.", show_default="the table's")
-    ] = None,
+    videos: common.VideoFolder = None,
     preset: Annotated[
         Literal["gpu", "finetune", "small"] | None,
         Option(help="Fine-tune X-CLIP or another network, or train small ones.", show_default="gpu if there is one"),

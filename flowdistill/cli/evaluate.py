@@ -1,30 +1,98 @@
 """Evaluate a model on labeled videos, or an experiment on its own data."""
 
 import logging
+import warnings
 from pathlib import Path
 from typing import Annotated
 
-from typer import Option
+from typer import Argument, Option
 
 from flowdistill.cli import common
+from flowdistill.runs.layout import is_run
 from pipeline_lib.artifacts.layout import SCORES
 from pipeline_lib.utils.errors import UserError
+from pipeline_lib.utils.platforms import require_posix
 
 logger = logging.getLogger(__name__)
 
 
 def evaluate(
     model: common.Model,
-    output: Annotated[Path | None, common.output_option("The folder for the results.")] = None,
+    labels: Annotated[
+        list[Path] | None,
+        Argument(help="Labels in any form that `fit` takes.", show_default="an experiment's own data"),
+    ] = None,
+    output: Annotated[Path | None, common.output_option("The folder for the report and the predictions.")] = None,
+    compare_to: Annotated[str | None, Option(metavar="MODEL", help="A second model to score and subtract.")] = None,
+    videos: common.VideoFolder = None,
+    classes: common.Classes = None,
+    columns: common.Columns = None,
     protocol: common.Protocol = None,
-    num_workers: Annotated[int | None, Option(min=0, help="The number of data loader processes.")] = None,
+    num_workers: Annotated[int | None, Option(min=0, help="Data loader processes for an experiment's data.")] = None,
     *,
-    options: common.WeightsOptions,
+    options: common.ModelOptions,
     config: common.ConfigOptions,
 ) -> None:
-    """Evaluate an experiment, or one of its checkpoints, and write scores.h5 and metrics.json."""
-    selection = vars(options) | vars(config) | {"experiment": model, "output": output, "num_workers": num_workers}
-    _evaluate_experiment(common.ReplicateOptions(**selection), protocol)
+    """Score a model on labeled videos. With --output, an interrupted command resumes.
+
+    Score new videos: `flowdistill evaluate run second_site.csv -o second_site`
+
+    Compare two models: `flowdistill evaluate d3d clips --compare-to d3d/baseline`
+
+    Without labels, an experiment or its checkpoint is evaluated on its stored frames, as the workflow does.
+    """
+    if not labels:
+        unused: dict[str, object] = {"compare_to": compare_to, "videos": videos, "classes": classes, "columns": columns}
+        unused |= {"plugin": options.plugins, "threads": options.threads, "backbone": options.backbone}
+        common.reject_options("an evaluation without labels", **unused, device=options.device != "auto")
+        _check_has_data(model)
+        selection = vars(config) | {"root": options.root, "split": options.split, "seed": options.seed}
+        replicate = common.ReplicateOptions(experiment=model, output=output, num_workers=num_workers, **selection)
+        _evaluate_experiment(replicate, protocol)
+        return
+
+    from flowdistill.fitting import scoring
+    from flowdistill.fitting.result import DataWarning
+
+    unused = {"project": config.project, "configfile": config.configfiles, "set": config.settings}
+    common.reject_options("an evaluation on labels", **unused, protocol=protocol, num_workers=num_workers is not None)
+    names = [model, *filter(None, [compare_to])]
+    options.check_names(names)
+    if output:
+        common.check_output(output / scoring.PREDICTIONS)
+    models = [options.load(name) for name in names]
+    for predictor, name in zip(models, names, strict=True):
+        predictor.name = name
+
+    # The printed result includes the warnings.
+    with warnings.catch_warnings(action="ignore", category=DataWarning):
+        result = scoring.evaluate(
+            models[0],
+            labels,
+            output,
+            compare_to=models[1] if compare_to else None,
+            videos=videos,
+            classes=common.parse_classes(classes),
+            columns=common.parse_columns(columns),
+        )
+    print(result)
+    if output:
+        print(f"Wrote {output / scoring.REPORT}, {output / scoring.PREDICTIONS} and {output / scoring.METRICS}")
+    else:
+        print("For a report with the results per class and the mistakes, add -o FOLDER.")
+
+
+def _check_has_data(model: str) -> None:
+    """Raise ``UserError`` unless a model can be evaluated on the stored frames of the workflow."""
+    from flowdistill.runs.distill_folder import DistillFolder
+    from flowdistill.runs.model_names import is_published
+    from flowdistill.runs.spec import find_model
+
+    folder = DistillFolder.find(model)
+    if is_published(model) or find_model(Path(model)) or (folder and not folder.part):
+        hint = f" `flowdistill results {model}` shows its held-out results." if folder or is_run(Path(model)) else ""
+        raise UserError(f"Name the labeled videos to score it on, as in `flowdistill evaluate {model} LABELS`.{hint}")
+    require_posix("`flowdistill evaluate` without labels is part of the training workflow, which")
 
 
 def _evaluate_experiment(options: common.ReplicateOptions, protocol: str | None) -> None:
@@ -59,9 +127,7 @@ def _evaluate_checkpoint(options: common.ReplicateOptions, protocol: str | None)
     with as_weights_file(file) as path:
         metadata = read_metadata(path)
         if "specification" not in metadata:
-            raise UserError(
-                f"{options.experiment} is not from a training of this project, so it has no data of its own."
-            )
+            raise UserError(f"{options.experiment} has no data of its own. Add the labeled videos to score it on.")
         trained = metadata["specification"]
         options.experiment, options.split, options.seed = trained["experiment"], trained["split"], trained["seed"]
 

@@ -6,7 +6,6 @@ from typing import Annotated, Literal
 from typer import Argument, Option
 
 from flowdistill.cli import common
-from pipeline_lib.utils.errors import UserError
 
 
 def fit(
@@ -17,10 +16,7 @@ def fit(
     output: Annotated[
         Path | None, common.output_option("The run folder, where the model and the report are saved.")
     ] = None,
-    videos: Annotated[
-        Path | None,
-        Option(metavar="FOLDER", help="The folder of a table's videos.", show_default="the table's"),
-    ] = None,
+    videos: common.VideoFolder = None,
     backbone: Annotated[
         str | None,
         Option(
@@ -44,14 +40,8 @@ def fit(
         Literal["clips", "recordings"] | None,
         Option(help="Whether each video has one label, or events with times.", show_default="inferred"),
     ] = None,
-    classes: Annotated[
-        list[str] | None,
-        Option(metavar="NAME[=CLASS],…", help="Select and rename labels or columns. * keeps all others."),
-    ] = None,
-    columns: Annotated[
-        list[str] | None,
-        Option(metavar="ROLE=NAME,…", help="The names of your columns, as in start=tmin,end=tmax,group=site."),
-    ] = None,
+    classes: common.Classes = None,
+    columns: common.Columns = None,
     window: Annotated[
         float | None,
         Option(
@@ -87,8 +77,8 @@ def fit(
         encoders=encoders or None,
         folds=folds,
         kind=kind,
-        classes=[name.strip() for option in classes or () for name in option.split(",") if name.strip()] or None,
-        columns=_parse_columns(columns or []) or None,
+        classes=common.parse_classes(classes),
+        columns=common.parse_columns(columns),
         window=window,
         reset=reset or (),
         force=force,
@@ -96,15 +86,3 @@ def fit(
         cores=cores,
         verbose=True,
     )
-
-
-def _parse_columns(options: list[str]) -> dict[str, str]:
-    """Parse the values of ``--columns`` into the column of each role."""
-    columns = {}
-    for option in options:
-        for pair in option.split(","):
-            role, separator, name = pair.partition("=")
-            if not separator:
-                raise UserError(f"--columns: write `{pair}` as ROLE=NAME, as in group=site.")
-            columns[role.strip()] = name.strip()
-    return columns

@@ -1,5 +1,6 @@
 """Run the workflow, estimate its cost, and print its results."""
 
+import json
 import logging
 import math
 import os
@@ -13,6 +14,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 from typer import Argument, Context, Option
 
 from flowdistill.cli import common
+from flowdistill.runs.layout import FUSION_REPORT, FUSION_RESULTS, is_run
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.suggestions import suggest
 
@@ -376,12 +378,18 @@ def results(
     *,
     config: common.ResultOptions,
 ) -> None:
-    """Print a target's results, or write them as CSV, JSON or LaTeX. There is a warning if they are stale."""
+    """Print the results of a target or a fit, or write them as a table. There is a warning if a target is stale."""
     from pipeline_lib.artifacts.atomic import write_bytes
     from pipeline_lib.orchestration.status import stale_warning
     from pipeline_lib.report.collect import collect
     from pipeline_lib.report.export import SUFFIXES, results_file
     from pipeline_lib.report.terminal import results_summary
+
+    if is_run(Path(target)):
+        unused = {"project": config.project, "configfile": config.configfiles, "set": config.settings}
+        common.reject_options("a folder of `fit`", **unused, root=config.root, rows=rows)
+        _results_of_fit(Path(target), output)
+        return
 
     target = config.resolve(target)
     target = config.plan.report_name(target)
@@ -398,3 +406,30 @@ def results(
     print(f"Wrote {output}")
     if warning:
         logger.warning(warning)
+
+
+def _results_of_fit(run: Path, output: Path | None) -> None:
+    """Print the results that ``fit`` has printed, or write a row for each of its compared models."""
+    import pandas as pd
+
+    from flowdistill.fitting.report import wrapped
+    from flowdistill.fitting.result import FitResult
+    from flowdistill.runs.held_out import HELD_OUT
+    from flowdistill.runs.options import annotation_files
+    from pipeline_lib.artifacts.atomic import write_bytes
+
+    # This checks that the results are complete, and that they belong to the model.
+    FitResult.load(run)
+    stored = json.loads((run / FUSION_RESULTS).read_bytes())
+    if output is None:
+        print(f"{wrapped(stored['summary'])}\nReport: {run / FUSION_REPORT}")
+        return
+
+    common.check_output(output, (".csv", ".json"), [run / FUSION_RESULTS, run / HELD_OUT, *annotation_files(run)])
+    rows = []
+    for name, metrics in stored["models"].items():
+        low, high = metrics.pop("interval", (None, None))
+        rows.append({"name": name, "is_saved": name == stored["final"], **metrics, "low": low, "high": high})
+    text = pd.DataFrame(rows).to_csv(index=False) if output.suffix == ".csv" else json.dumps(rows, indent=1)
+    write_bytes(output, text.encode())
+    print(f"Wrote {output}")

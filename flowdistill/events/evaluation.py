@@ -250,12 +250,15 @@ def _majority_baseline(comparisons: Sequence[HeldOutSpan]) -> tuple[str, list[He
     return majority, constant
 
 
-def summarize(comparisons: Sequence[HeldOutSpan], changed_pixels: Sequence[HeldOutSpan] = ()) -> EventEvaluation:
+def summarize(
+    comparisons: Sequence[HeldOutSpan], changed_pixels: Sequence[HeldOutSpan] = (), name: str = "timeline"
+) -> EventEvaluation:
     """Evaluate held-out timelines against their labels. The caller fills in the fields that describe the training.
 
     Args:
         comparisons: The held-out predictions of the model.
         changed_pixels: The predictions of a threshold on changed pixels for the same spans, as a further baseline.
+        name: What to call the model.
     """
     comparisons = [one for one in comparisons if one.is_scored.any()]
     if not comparisons:
@@ -265,17 +268,17 @@ def summarize(comparisons: Sequence[HeldOutSpan], changed_pixels: Sequence[HeldO
     models = {f"always {majority}": _metrics(baseline)}
     if changed_pixels:
         models["changed pixels"] = _metrics([one for one in changed_pixels if one.is_scored.any()])
-    models["timeline"] = _metrics(comparisons) | {"interval": _interval(comparisons)}
+    models[name] = _metrics(comparisons) | {"interval": _interval(comparisons)}
 
     per_class = {}
-    for column, name in enumerate(comparisons[0].truth.event_classes):
-        per_class[name] = _alarms(comparisons, slice(column, column + 1))
+    for column, label in enumerate(comparisons[0].truth.event_classes):
+        per_class[label] = _alarms(comparisons, slice(column, column + 1))
     thresholds = {}
     for threshold in THRESHOLDS:
         thresholds[str(threshold)] = _alarms([one.at_threshold(threshold) for one in comparisons])
     return EventEvaluation(
         metric="f1_50",
-        final="timeline",
+        final=name,
         models=models,
         num_evaluated=len({one.id for one in comparisons}),
         per_class=per_class,

@@ -23,6 +23,7 @@ from pipeline_lib.datasets.reserved_labels import BACKGROUND
 from pipeline_lib.datasets.schema import ACCEPTED, TEST, LabelNotes, ListedVideo, Listing
 from pipeline_lib.datasets.table_paths import TableIndex, table_folders
 from pipeline_lib.utils.errors import TooFewLabels, UserError, counted, first_few
+from pipeline_lib.utils.storage import as_path
 
 # The duration that a point event counts as when the window is chosen.
 _POINT_SECONDS = 1.0
@@ -160,6 +161,8 @@ def read_recordings(options: FitOptions) -> EventLabels:
     Raises:
         UserError: If the table is malformed or has no events, or if a video that it names is missing.
     """
+    if as_path(options.labels).is_dir():
+        raise UserError(f"{options.labels} is a folder, but events need a table with times (docs/labels.md).")
     if options.more_labels:
         raise UserError(
             "The events of recordings must be in one table. Join the tables, and add a column `subset`. If the rows "

@@ -2,7 +2,7 @@
 
 from collections.abc import Iterator, Sequence
 from pathlib import Path
-from typing import Literal
+from typing import TYPE_CHECKING, Literal
 
 from flowdistill.events import hmm, repeats, windows
 from flowdistill.events.adapter import EventAdapter
@@ -26,6 +26,9 @@ from pipeline_lib.config.experiments import EvalConfig
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.text import load_template
 
+if TYPE_CHECKING:
+    from flowdistill.fitting.clip_scorer import Scorer
+
 EXCLUDE_FROM_FINGERPRINT = True
 DATA_FILES = ("model_card.md.j2", "../inference/runtimes.md.j2", "../inference/metrics_and_classes.md.j2")
 
@@ -38,6 +41,14 @@ class EventPredictor(Predictor):
     def __init__(self, adapter: EventAdapter, num_threads: int = 1, weights: LoadedWeights | None = None) -> None:
         super().__init__(adapter, num_threads, weights)
         self.context_seconds = windows.CONTEXT_BEFORE * adapter.config.window / STEPS_PER_WINDOW
+
+    @property
+    def scorer_type(self) -> "type[Scorer]":
+        """The class with which ``evaluate`` reads events and scores timelines."""
+        # Inference alone should not pay for importing the readers of labels.
+        from flowdistill.events.scorer import EventScorer
+
+        return EventScorer
 
     def check_windows(
         self,

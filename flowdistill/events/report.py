@@ -1,26 +1,19 @@
 """Render the HTML report of an event model."""
 
 from collections.abc import Sequence
+from typing import Any
 
 import numpy as np
 
-from flowdistill.events.evaluation import POINT_TOLERANCE_SECONDS, EventEvaluation, HeldOutSpan
-from flowdistill.fitting.report import page_context
+from flowdistill.events.evaluation import POINT_TOLERANCE_SECONDS, HeldOutSpan
 from flowdistill.inference.timeline_files import render_events
-from flowdistill.runs.spec import FitSpec
 from pipeline_lib.utils.text import load_template
 
 DATA_FILES = ("report.html.j2", "../../pipeline_lib/report/base.html.j2", "../../pipeline_lib/report/page.css")
 
 
-def timelines_report(results: EventEvaluation, comparisons: Sequence[HeldOutSpan], spec: FitSpec) -> str:
-    """Render the report as a self-contained HTML page.
-
-    Args:
-        results: The evaluation of the fit.
-        comparisons: The held-out spans.
-        spec: Names the run and its data checks.
-    """
+def render_timelines(comparisons: Sequence[HeldOutSpan], **context: Any) -> str:
+    """Render a self-contained HTML page, given the held-out spans and a ``context`` like that of ``page_context``."""
     comparisons = [one for one in comparisons if one.is_scored.any()]
     scores = [one.match(0.5).f1 for one in comparisons]
     order = np.argsort(scores, kind="stable").tolist()
@@ -32,7 +25,7 @@ def timelines_report(results: EventEvaluation, comparisons: Sequence[HeldOutSpan
         plots[f"{rank}{one.id}, F1@0.5 {100 * scores[index]:.1f}"] = render_events(one.predicted, one.truth)
 
     return load_template(__package__, DATA_FILES).render(
-        **page_context(results, spec),
+        **context,
         plots=plots,
         tolerance=POINT_TOLERANCE_SECONDS if comparisons[0].point_classes else None,
     )

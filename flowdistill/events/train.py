@@ -23,7 +23,7 @@ from flowdistill.events.evaluation import HeldOutSpan, compare, summarize
 from flowdistill.events.labels import EventLabels, read_recordings
 from flowdistill.events.postprocessing import Decoder, choose_decoder
 from flowdistill.events.recording import Recording, active, known
-from flowdistill.events.report import timelines_report
+from flowdistill.events.report import render_timelines
 from flowdistill.events.steps import Steps, split_steps
 from flowdistill.events.votes import StepModel
 from flowdistill.events.windows import PAIRS_PER_STEP, step_times
@@ -32,6 +32,7 @@ from flowdistill.fitting.classifiers import heads
 from flowdistill.fitting.classifiers.cross_validation import cross_validate, view_weights
 from flowdistill.fitting.classifiers.familiarity import fit_detectors
 from flowdistill.fitting.classifiers.targets import Split, Splits, evenly_spaced
+from flowdistill.fitting.report import page_context
 from flowdistill.fitting.train import LabelKind
 from flowdistill.frames.reader import missing_fraction
 from flowdistill.frames.views import STEPS_PER_WINDOW
@@ -218,7 +219,7 @@ def fit_timelines(spec: FitSpec, labels: EventLabels) -> FittedEvents:
         learns_order=decoder.learns_order,
         threshold_weights=dict(zip(steps.classes[1:], decoder.threshold_weights.tolist(), strict=True)),
     )
-    report = timelines_report(results, comparisons, spec)
+    report = render_timelines(comparisons, **page_context(results, spec))
 
     recordings = labels.usable_recordings(spec.manifest)
     samples = pd.concat([_list_windows(id, recordings[id], labels.window, store) for id in store.ids])

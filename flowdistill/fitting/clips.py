@@ -28,7 +28,7 @@ from flowdistill.fitting.features.embed import Embedder
 from flowdistill.fitting.labels.reading import read_labels
 from flowdistill.fitting.report import clips_report
 from flowdistill.fitting.train import LabelKind
-from flowdistill.runs.held_out import write_predictions
+from flowdistill.runs.held_out import tabulate_predictions, write_clips
 from flowdistill.runs.spec import FeatureSpec, FitSpec
 from pipeline_lib.artifacts.layout import MANIFEST
 from pipeline_lib.artifacts.tables import read_table
@@ -342,7 +342,7 @@ class FittedClips(Fitted):
     def write_held_out(self, path: Path, run: Path) -> None:
         """Write a row for each held-out clip."""
         videos = [video if is_remote(video) else relative_path(video, run) for video in self.predictions["video"]]
-        write_predictions(path, self.predictions.assign(video=videos), self.results.classes)
+        write_clips(path, tabulate_predictions(self.predictions.assign(video=videos), self.results.classes))
 
 
 def fit_clips(spec: FitSpec) -> FittedClips:

@@ -20,7 +20,7 @@ from flowdistill.fitting.evaluation import FitEvaluation
 from flowdistill.fitting.features.extract import extract_features
 from flowdistill.fitting.labels.reading import Labels, lists_events
 from flowdistill.fitting.labels.summary import describe_labels
-from flowdistill.fitting.report import next_commands, results_text
+from flowdistill.fitting.report import next_commands, summary, wrapped
 from flowdistill.fitting.result import DataWarning, FitResult
 from flowdistill.fitting.run_folder import previewing, save_inputs, save_model, stale_export_warning, updating
 from flowdistill.fitting.train import LabelKind, make_spec, train, with_encoders
@@ -209,7 +209,7 @@ class _Messages:
 
     def show_results(self, results: FitEvaluation, run: Path) -> None:
         """Show the evaluation of the new model, and how to use it."""
-        self._show(results_text(results))
+        self._show(wrapped(summary(results)))
         self._show(f"Wrote {run / FUSION}, {run / FUSION_REPORT} and {run / HELD_OUT}")
         self._show(f"Next: {next_commands(results, str(run))[0]}")
         warning = stale_export_warning(run)

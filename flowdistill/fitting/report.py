@@ -2,7 +2,7 @@
 
 import shutil
 import textwrap
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
@@ -39,15 +39,15 @@ class MistakePreview(NamedTuple):
     preview: str
 
 
-def table(results: FitEvaluation, without: tuple[str, ...] = ()) -> tuple[list[str], list[list[str]]]:
-    """Format the results as a header and one row per model, with the final model last. Fractions become percentages."""
+def table(results: FitEvaluation, without: tuple[str, ...] = (), mark: str = " *") -> tuple[list[str], list[list[str]]]:
+    """Format the results in percent, as a header and one row per model. The final model is last, and has a ``mark``."""
     final = results.final
     keys = [key for key in results.titles if key in results.models[final] and key not in without]
 
     rows = []
     for name in sorted(results.models, key=lambda name: name == final):
         metrics = results.models[name]
-        row = [f"{name} *" if name == final else name]
+        row = [name + mark if name == final else name]
         for key in keys:
             if key not in metrics:
                 row.append("")
@@ -107,11 +107,15 @@ def evaluations(results: FitEvaluation) -> dict[str, Any]:
     return {results.protocol: {"num_videos": results.num_evaluated, "metrics": metrics}}
 
 
-def results_text(results: FitEvaluation) -> str:
-    """Format the results for a terminal."""
+def summary(results: FitEvaluation) -> list[str]:
+    """Return the table of results for a terminal, followed by the paragraphs that explain it."""
+    return [text_table(*table(results, without=results.minor_metrics)), *sentences(results).values()]
+
+
+def wrapped(parts: Sequence[str]) -> str:
+    """Join a table and the paragraphs after it, which are wrapped to the width of the terminal."""
     width = min(shutil.get_terminal_size().columns, 120)
-    paragraphs = [textwrap.fill(paragraph, width) for paragraph in sentences(results).values()]
-    return "\n".join([text_table(*table(results, without=results.minor_metrics)), *paragraphs])
+    return "\n".join([parts[0], *(textwrap.fill(paragraph, width, break_on_hyphens=False) for paragraph in parts[1:])])
 
 
 def next_commands(results: FitEvaluation, run: str) -> list[str]:
@@ -120,12 +124,17 @@ def next_commands(results: FitEvaluation, run: str) -> list[str]:
     return [f"flowdistill predict {run} {results.predict_arguments}", f"flowdistill export {run}"]
 
 
+def score_tile(results: FitEvaluation) -> SummaryTile:
+    """Build the tile with the main metric and its interval."""
+    score = f"{100 * results.score:.1f}% {results.titles[results.metric]}"
+    return SummaryTile("How good is my model?", score, f"95% CI {Interval(0, *results.interval).format()}")
+
+
 def page_context(results: FitEvaluation, spec: FitSpec) -> dict[str, Any]:
     """Build the template context for the opening and the data checks of a report."""
     findings = read_findings(spec.manifest)
     text = sentences(results)
-    score = f"{100 * results.score:.1f}% {results.titles[results.metric]}"
-    tiles = [SummaryTile("How good is my model?", score, f"95% CI {Interval(0, *results.interval).format()}")]
+    tiles = [score_tile(results)]
     if results.gain:
         low, high = results.gain["interval"]
         tiles.append(verdict_tile("Did motion help?", low, high, text["motion"]))
@@ -145,8 +154,8 @@ def page_context(results: FitEvaluation, spec: FitSpec) -> dict[str, Any]:
     }
 
 
-def _mistakes(predictions: pd.DataFrame, classes: Sequence[str], store: "FeatureStore") -> list[MistakePreview]:
-    """List all wrong predictions, the most confident first."""
+def find_mistakes(predictions: pd.DataFrame, classes: Sequence[str]) -> list[MistakePreview]:
+    """List all wrong predictions, the most confident first. They have no previews yet."""
     wrong = predictions[predictions["label"] != predictions["prediction"]]
     mistakes = []
     for id, label, prediction, probabilities in wrong[["id", "label", "prediction", "probabilities"]].to_numpy():
@@ -156,38 +165,41 @@ def _mistakes(predictions: pd.DataFrame, classes: Sequence[str], store: "Feature
         # A multi-label prediction may have only false negatives.
         confidences = confidences or [1 - probabilities[classes.index(name)] for name in labeled - predicted if name]
         mistakes.append(MistakePreview(id, label or "nothing", prediction or "nothing", float(max(confidences)), ""))
-
-    mistakes.sort(key=lambda mistake: -mistake.confidence)
-    for position, mistake in enumerate(mistakes[:MAX_PREVIEWS]):
-        mistakes[position] = mistake._replace(preview=data_url(store.preview(mistake.video)))
-    return mistakes
+    return sorted(mistakes, key=lambda mistake: -mistake.confidence)
 
 
-def clips_report(results: FitEvaluation, predictions: pd.DataFrame, store: "FeatureStore", spec: FitSpec) -> str:
+def render_clips(
+    predictions: pd.DataFrame, preview: Callable[[str], np.ndarray], results: FitEvaluation, **context: Any
+) -> str:
     """Render the self-contained HTML report of a clip classifier.
 
     Args:
+        predictions: The columns ``id``, ``label``, ``prediction`` and ``probabilities`` of the evaluated clips.
+        preview: Returns the filmstrip of a clip as a JPEG, given its id.
         results: The classifier's evaluation.
-        predictions: The rows of ``predictions_table``.
-        store: Holds the previews and thumbnails of the clips.
-        spec: Names the run and its data checks.
+        **context: The rest of a context like that of ``page_context``.
     """
     matrix = None
     if results.per_class is None:
         matrix = pd.crosstab(predictions["label"].to_numpy(), predictions["prediction"].to_numpy())
-        matrix = matrix.reindex(columns=list(results.classes), fill_value=0)
+        # A pretrained model can have hundreds of classes that do not occur here.
+        occurring = [name for name in results.classes if name in matrix.index or name in matrix.columns]
+        matrix = matrix.reindex(columns=occurring, fill_value=0)
 
+    mistakes = find_mistakes(predictions, results.classes)
+    for position, mistake in enumerate(mistakes[:MAX_PREVIEWS]):
+        mistakes[position] = mistake._replace(preview=data_url(preview(mistake.video)))
+    shows_matrix = matrix is not None and len(matrix.columns) <= MAX_MATRIX_CLASSES
+    template = load_template(__package__, DATA_FILES)
+    return template.render(**context, results=results, mistakes=mistakes, matrix=matrix, shows_matrix=shows_matrix)
+
+
+def clips_report(results: FitEvaluation, predictions: pd.DataFrame, store: "FeatureStore", spec: FitSpec) -> str:
+    """Render the report of a fit on clips, with the previews and thumbnails in its ``store``."""
     ids = predictions["id"]
     examples = list(ids.iloc[np.unique(np.linspace(0, len(ids) - 1, NUM_EXAMPLES).astype(int))])
     thumbnails = {}
     for feature in {feature.view: feature for feature in store.specs.values()}.values():
         thumbnails[view_title(feature.view)] = [data_url(store.thumbnail(id, feature)) for id in examples]
-
-    return load_template(__package__, DATA_FILES).render(
-        **page_context(results, spec),
-        mistakes=_mistakes(predictions, results.classes, store),
-        matrix=matrix,
-        shows_matrix=len(results.classes) <= MAX_MATRIX_CLASSES,
-        examples=examples,
-        thumbnails=thumbnails,
-    )
+    context = page_context(results, spec)
+    return render_clips(predictions, store.preview, **context, examples=examples, thumbnails=thumbnails)

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from pydantic import ValidationError
 
+from flowdistill.fitting.report import evaluations, summary
 from flowdistill.runs.held_out import HELD_OUT
 from flowdistill.runs.layout import (
     DATAFRAME_PREFIX,
@@ -30,8 +31,10 @@ from flowdistill.runs.spec import FeatureRequest, FitSpec, run_layout
 from flowdistill.runs.trust import check_links
 from pipeline_lib.artifacts.atomic import atomic_path, write_bytes, write_json
 from pipeline_lib.artifacts.checksums import digest, file_digest
+from pipeline_lib.artifacts.layout import MANIFEST
 from pipeline_lib.artifacts.locks import LockHeldError, artifact_lock
 from pipeline_lib.artifacts.provenance import distribution_versions, make_record
+from pipeline_lib.artifacts.tables import read_table
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.paths import stored_path
 from pipeline_lib.utils.platforms import check_not_in_use, check_path_length, relative_path, shell_command
@@ -148,9 +151,8 @@ def save_inputs(spec: FitSpec, options: FitOptions) -> None:
 
 
 def _write_weights(path: Path, fitted: "Fitted", spec: FitSpec, results_digest: str) -> None:
-    """Write a model. Its metadata lists the footage that it was given, and the digest of the results next to it."""
-    # These modules import torch, which the other commands that open a run do not need.
-    from flowdistill.fitting.report import evaluations
+    """Write a model. Its metadata lists the footage that it was trained on, and the digest of its results."""
+    # This module imports torch, which the other commands that open a run do not need.
     from pipeline_lib.models.io import save_weights
 
     footage_keys = [footage.key for id, footage in spec.footage.items() if id not in spec.rejected]
@@ -160,8 +162,12 @@ def _write_weights(path: Path, fitted: "Fitted", spec: FitSpec, results_digest: 
     provenance = make_record(STAGE, [type(fitted).__module__], parameters, inputs, versions)
     provenance |= {"files": {FUSION_RESULTS: results_digest}}
 
+    rows = read_table(spec.manifest / MANIFEST).to_pandas()
+    trained = set(rows.loc[rows[f"subset_{spec.final_split}"] == "train", "id"]).difference(spec.rejected)
+    training_footage = sorted(footage.key for id, footage in spec.footage.items() if id in trained)
+
     metadata = {"config": fitted.config.model_dump(mode="json"), "evaluations": evaluations(fitted.results)}
-    save_weights(path, fitted.tensors, metadata | {"footage": footage_keys, "provenance": provenance})
+    save_weights(path, fitted.tensors, metadata | {"training_footage": training_footage, "provenance": provenance})
 
 
 def save_model(spec: FitSpec, options: FitOptions, fitted: "Fitted") -> None:
@@ -180,7 +186,7 @@ def save_model(spec: FitSpec, options: FitOptions, fitted: "Fitted") -> None:
     ):
         fitted.write_held_out(held_out, spec.run)
         report.write_bytes(fitted.report.encode("utf-8", "backslashreplace"))
-        write_json(results, asdict(fitted.results))
+        write_json(results, asdict(fitted.results) | {"summary": summary(fitted.results)})
         _write_weights(weights, fitted, spec, file_digest(results))
 
         check_not_in_use(spec.run / HELD_OUT)

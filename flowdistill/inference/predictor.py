@@ -9,7 +9,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from functools import cache, partial
 from pathlib import Path
-from typing import Any, Literal, NamedTuple, TypeAlias
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple, TypeAlias
 
 import numpy as np
 import torch
@@ -54,6 +54,9 @@ from pipeline_lib.tasks.flow_probe.scores import PredictedFlow
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.video.in_memory import JpegVideo
 
+if TYPE_CHECKING:
+    from flowdistill.fitting.clip_scorer import Scorer
+
 logger = logging.getLogger(__name__)
 
 NumClips: TypeAlias = int | Literal["all_frames"]
@@ -86,6 +89,7 @@ class Predictor:
     Attributes:
         name: The model's name in messages.
         classes: Class names in the order of the probabilities.
+        thresholds: The decision threshold of each class, or None unless the model is multi-label.
         device: The device that the model runs on.
         path: The weights file that the model was loaded from. None for an ensemble.
         metadata: The metadata of that file, such as the ``specification`` of the training.
@@ -97,7 +101,7 @@ class Predictor:
     def __init__(self, adapter: Adapter, num_threads: int = 1, weights: LoadedWeights | None = None) -> None:
         self._adapter = adapter
         self._weights = weights
-        self._thresholds = adapter.thresholds
+        self.thresholds = adapter.thresholds
         self.num_threads = num_threads
         self.path = weights.path if weights else None
         self.digest = hashlib.sha256(weights.content).hexdigest() if weights else ""
@@ -131,6 +135,11 @@ class Predictor:
     def config(self) -> Any:
         """The model's architecture and preprocessing settings. For an ensemble, use :attr:`members`."""
         return self.adapter.config
+
+    @property
+    def scorer_type(self) -> "type[Scorer] | None":
+        """The class with which ``evaluate`` scores this kind of model. None stands for that of clip classifiers."""
+        return None
 
     @property
     def _limits(self) -> Limits:
@@ -233,7 +242,7 @@ class Predictor:
 
     def _combine(self, predictions: Sequence[Prediction]) -> Prediction:
         """Combine the predictions of the members."""
-        return replace(predictions[0], thresholds=self._thresholds)
+        return replace(predictions[0], thresholds=self.thresholds)
 
     def preprocess(self, video: Video, *, fps: float | None = None) -> torch.Tensor:
         """Convert a video to the input of :attr:`model`, including the optical flow if the network takes it.
@@ -326,8 +335,8 @@ class Predictor:
         properties = VideoProperties(timeline.window, timing.fps, timing.aspect_ratio, timing.problem)
         return replace(
             timeline,
-            multi_label=self._thresholds is not None,
-            threshold=self._thresholds or timeline.threshold,
+            multi_label=self.thresholds is not None,
+            threshold=self.thresholds or timeline.threshold,
             warning=self._limits.check(properties, is_window=True),
             has_familiarity=any(isinstance(member.adapter, ViewAdapter) for member in self.members),
         )
@@ -629,7 +638,7 @@ class EnsemblePredictor(Predictor):
         self.digest = digest([ensemble.model_dump(mode="json"), *(member.digest for member in members)])
         thresholds = [member.adapter.thresholds for member in members if member.adapter.thresholds]
         if thresholds:
-            self._thresholds = tuple(np.average(thresholds, axis=0, weights=ensemble.weights).tolist())
+            self.thresholds = tuple(np.average(thresholds, axis=0, weights=ensemble.weights).tolist())
 
     @property
     def members(self) -> tuple[Predictor, ...]:
@@ -657,7 +666,7 @@ class EnsemblePredictor(Predictor):
             probabilities=average_members(
                 by_member, weights, self.ensemble.average, self.ensemble.per_view, multi_label
             ),
-            thresholds=self._thresholds,
+            thresholds=self.thresholds,
             unfamiliar=max(
                 (member.unfamiliar for member in predictions if member.unfamiliar is not None), default=None
             ),

@@ -21,15 +21,14 @@ def write_clips(path: Path, clips: pd.DataFrame) -> None:
         clips.to_csv(temporary, index=False)
 
 
-def write_predictions(path: Path, predictions: pd.DataFrame, classes: Sequence[str]) -> None:
-    """Write the predictions for held-out clips as CSV, with one probability column per class.
+def tabulate_predictions(predictions: pd.DataFrame, classes: Sequence[str]) -> pd.DataFrame:
+    """Return the table of predictions for labeled clips, with one probability column per class.
 
     Args:
-        path: The file to write.
         predictions: The columns ``video``, ``start`` and ``end`` (seconds, or null for a whole file), ``group``,
             ``label``, ``prediction`` and ``probabilities``, which holds a (C,) array per clip.
         classes: The names of the C classes.
     """
     values = np.stack(predictions["probabilities"].tolist()).round(5)
     probabilities = pd.DataFrame(values, predictions.index, [f"probability_{name}" for name in classes])
-    write_clips(path, predictions[["video", "start", "end", "group", "label", "prediction"]].join(probabilities))
+    return predictions[["video", "start", "end", "group", "label", "prediction"]].join(probabilities)

@@ -8,7 +8,7 @@ import pandas as pd
 from scipy.special import expit, softmax
 
 from flowdistill.runs.distill_folder import DATASET, DistillFolder
-from flowdistill.runs.held_out import HELD_OUT, write_clips, write_predictions
+from flowdistill.runs.held_out import HELD_OUT, tabulate_predictions, write_clips
 from pipeline_lib.artifacts.tables import read_table
 from pipeline_lib.datasets.label_tables import NO_CLASS, split_labels
 from pipeline_lib.datasets.schema import ACCEPTED
@@ -45,7 +45,9 @@ def write_tables(folder: DistillFolder, plan: Plan) -> None:
     clips["label"] = clips["labels"].map("|".join)
 
     held_out = _predictions(scores, is_multi_label).join(clips)
-    write_predictions(folder.path / HELD_OUT, held_out, scores.classes)
+    # As in the table of `fit`, a clip without a group is named as its own, so that `evaluate` infers no other groups.
+    groups = held_out["group"].where(held_out["group"] != "", held_out.index)
+    write_clips(folder.path / HELD_OUT, tabulate_predictions(held_out.assign(group=groups), scores.classes))
 
     # `fit` is tested on exactly the student's clips, so it may train only on the other subsets.
     subsets = clips[f"subset_{student.split}"]

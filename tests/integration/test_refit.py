@@ -110,7 +110,7 @@ def cheap_fit(monkeypatch: pytest.MonkeyPatch) -> None:
     names = EncoderOptions.encoder_names
     monkeypatch.setattr(EncoderOptions, "encoder_names", lambda *arguments: sorted(set(names(*arguments)) - expensive))
     if "recordings" in KINDS:
-        monkeypatch.setattr("flowdistill.events.train.timelines_report", lambda *_, **__: "")
+        monkeypatch.setattr("flowdistill.events.train.render_timelines", lambda *_, **__: "")
     # Even these short recordings then have several blocks from which to resume.
     monkeypatch.setattr(rows, "BLOCK_ROWS", 8)
     # Each of these would take a tenth of the time of such a small fit.

@@ -58,7 +58,7 @@ def _jpeg(image: np.ndarray) -> np.ndarray:
     return np.frombuffer(simplejpeg.encode_jpeg(rgb, 75, colorsubsampling="420"), np.uint8)
 
 
-def _preview(video: JpegVideo) -> np.ndarray:
+def clip_preview(video: JpegVideo) -> np.ndarray:
     """Encode a filmstrip of evenly spaced frames as a JPEG for the report. Dark frames are brightened."""
     scale = _PREVIEW_SIDE / max(video.height, video.width)
     height = max(1, round(scale * video.height))
@@ -93,7 +93,7 @@ def _decode_clip(request: FeatureRequest, views: Mapping[str, View]) -> _Clip | 
 
     video = JpegVideo.from_jpegs(encoded.frames, encoded.fps or _DEFAULT_FPS)
     timing = Timing(video.fps, 0.0, len(video) / video.fps, aspect_ratio=video.width / video.height)
-    return _Clip(sample_views(video, video.fps, views), timing, _preview(video))
+    return _Clip(sample_views(video, video.fps, views), timing, clip_preview(video))
 
 
 class Embedder:

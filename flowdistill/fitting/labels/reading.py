@@ -147,11 +147,11 @@ def lists_events(options: FitOptions) -> bool:
     return any(table.parse(lambda row: row.get("start") or row.get("end")))
 
 
-def read_labels(options: FitOptions) -> Labels:
+def read_labels(options: FitOptions, min_classes: int = 2) -> Labels:
     """Read the labels of a fit as clips.
 
     Raises:
-        UserError: If the labels are malformed or have too few classes, or if a video that they name is missing.
+        UserError: If the labels are malformed, have fewer than ``min_classes``, or name a missing video.
     """
     for path in map(as_path, options.all_labels):
         if not path.exists():
@@ -166,7 +166,7 @@ def read_labels(options: FitOptions) -> Labels:
 
     if options.window:
         raise UserError("--window applies to recordings, but these videos are clips. Leave it out or --reset it.")
-    if len(labels.classes) < 2:
+    if len(labels.classes) < min_classes:
         found = f"only one class ({labels.classes[0]})" if labels.classes else "no labels"
         advice = "Put the videos into one folder per class, or label at least two classes in a table (docs/labels.md)."
         raise TooFewLabels(" ".join([f"The videos in {path} have {found}.", advice, *labels.listing.notes.messages()]))

@@ -20,7 +20,7 @@ from pipeline_lib.artifacts import fingerprint
 @pytest.fixture
 def no_report(monkeypatch: pytest.MonkeyPatch) -> None:
     """Skip the report, because plotting dominates the run time of such a small fit."""
-    monkeypatch.setattr("flowdistill.events.train.timelines_report", lambda *_: "")
+    monkeypatch.setattr("flowdistill.events.train.render_timelines", lambda *_, **__: "")
 
 
 @pytest.mark.slow

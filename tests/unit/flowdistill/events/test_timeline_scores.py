@@ -12,7 +12,7 @@ from synthetic_features import SPEC
 from flowdistill.events import report
 from flowdistill.events.evaluation import HeldOutSpan, summarize
 from flowdistill.events.metrics import OVERLAPS, edit_score, match_points, segmental_f1
-from flowdistill.fitting.report import table
+from flowdistill.fitting.report import page_context, table
 from flowdistill.inference.events import Span
 from flowdistill.inference.timeline import Timeline, segments
 from pipeline_lib.artifacts.checksums import write_checked_json
@@ -99,7 +99,7 @@ def test_the_report_shows_the_best_the_median_and_the_worst_recording(tmp_path):
     write_checked_json(tmp_path / SUMMARY, {"digest": "", "classes": ["a", "b"], "findings": [split]})
     results = replace(summarize(comparisons), classes=("background", "a", "b"))
 
-    page = report.timelines_report(results, comparisons, SPEC.model_copy(update={"manifest": tmp_path}))
+    page = report.render_timelines(comparisons, **page_context(results, SPEC.model_copy(update={"manifest": tmp_path})))
     assert "2 classes" in page
     assert f"Median: video{num_recordings // 2 + 1}," in page
     assert "Worst: video1, F1@0.5 0.0" in page

@@ -20,12 +20,12 @@ from flowdistill.fitting.report import (
     clips_report,
     evaluations,
     next_commands,
-    results_text,
     sentences,
+    summary,
     table,
 )
 from flowdistill.fitting.run_folder import open_run, stale_export_warning
-from flowdistill.runs.held_out import write_predictions
+from flowdistill.runs import held_out
 from flowdistill.runs.spec import EncoderOptions, FeatureRequest
 from pipeline_lib.artifacts.checksums import write_checked_json
 from pipeline_lib.artifacts.layout import SUMMARY
@@ -144,7 +144,7 @@ def test_the_table_has_percentages_and_ends_with_the_saved_model():
 @pytest.mark.parametrize(("mean", "verdict"), [(0.2, "helped"), (-0.2, "hurt"), (0.05, "no significant")])
 def test_motion_is_credited_only_if_the_interval_excludes_zero(mean, verdict):
     results = replace(RESULTS, gain={"mean": mean, "interval": [mean - 0.1, mean + 0.1]})
-    assert re.search(f"{verdict}.*{re.escape(f'{100 * mean:+.1f}')}", results_text(results))
+    assert re.search(f"{verdict}.*{re.escape(f'{100 * mean:+.1f}')}", " ".join(summary(results)))
 
 
 @pytest.mark.parametrize(
@@ -224,7 +224,7 @@ def test_multi_label_mistakes_are_ranked_by_the_wrong_class(trimmed, tmp_path):
     ]
     assert "+20.0" in page and "2 classes" in page
 
-    write_predictions(tmp_path / "held_out.csv", predictions, results.classes)
+    held_out.write_clips(tmp_path / "held_out.csv", held_out.tabulate_predictions(predictions, results.classes))
     assert list(pd.read_csv(tmp_path / "held_out.csv").iloc[0]) == ["a.mp4", 0.2, 0.8, "a", "x|y", "x", 0.99, 0.3]
 
 
