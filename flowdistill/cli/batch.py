@@ -108,6 +108,11 @@ def expand_clips(patterns: Iterable[str]) -> dict[Clip, str]:
     return clips
 
 
+def path_parts(path: str) -> tuple[str, ...]:
+    """Split a URL, or the absolute form of a local path. Links are not followed."""
+    return as_path(path if is_remote(path) else os.path.abspath(path)).parts  # noqa: PTH100
+
+
 def refuse_segments(clips: Iterable[Clip], command: str) -> None:
     """Raise ``UserError`` if a command that takes only whole videos was given a table with times."""
     if any(isinstance(clip, Segment) for clip in clips):
@@ -198,6 +203,12 @@ class Extract(BaseModel):
     window: float | None
     transpose: bool
     folder: Path
+    depth: int
+    """The number of leading parts of a video's absolute path that its file in ``folder`` leaves out."""
+
+    def file(self, video: str) -> str:
+        """Return the path of a video's array within ``folder``."""
+        return Path(*path_parts(video)[self.depth :]).with_suffix(".npy").as_posix()
 
     def start(self, options: ModelOptions) -> Worker:
         """Load the models, and check that the output folder has no features from different models or settings."""
@@ -215,10 +226,8 @@ class Extract(BaseModel):
 
         def run(clip: Clip) -> BatchRecord:
             video = video_of(clip)
-            path = as_path(video)
-            file = self.folder / f"{path.stem}.npy"
-            print(extractor.write(path, file), flush=True)
-            return BatchRecord(video=video, file=file.name)
+            print(extractor.write(as_path(video), self.folder / self.file(video)), flush=True)
+            return BatchRecord(video=video, file=self.file(video))
 
         return Worker(run, digest(extractor.digests))
 

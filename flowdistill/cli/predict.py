@@ -1,6 +1,7 @@
 """Classify videos and streams, detect actions, and extract features."""
 
 import math
+import os
 import shutil
 import sys
 from collections import Counter
@@ -266,7 +267,7 @@ def features(
     videos: Annotated[list[str], Argument(help="Files, folders, globs, s3:// URLs or .txt lists.")],
     output: Annotated[
         Path,
-        common.output_option("A .parquet or .csv with one vector per video, or a folder for one NAME.npy per video."),
+        common.output_option("A .parquet or .csv with one vector per video, or a folder for one .npy per video."),
     ],
     stride: Annotated[int | None, Option(min=1, help="Frames between two feature vectors.", show_default="16")] = None,
     flow: Annotated[
@@ -276,8 +277,8 @@ def features(
         float | None,
         Option(
             min=0.1,
-            help="The window length in seconds, for models without a fixed clip length.",
-            show_default="the fit's, or 1",
+            help="The seconds of video behind each feature vector.",
+            show_default="the model's clip length, or 1",
         ),
     ] = None,
     layout: Annotated[
@@ -292,7 +293,7 @@ def features(
 
     If the command is interrupted, run it again to resume.
     """
-    from flowdistill.cli.batch import Embed, Extract, expand_clips, refuse_segments, write_results
+    from flowdistill.cli.batch import Embed, Extract, expand_clips, path_parts, refuse_segments, write_results
 
     files = expand_clips(videos)
     if output.suffix in (".csv", ".parquet"):
@@ -300,14 +301,19 @@ def features(
         common.check_output(output, (output.suffix,), inputs=map(Path, videos))
         return write_results(Embed(model=model), options, files, output, profile)
     refuse_segments(files, "features -o FOLDER")
-    stems = Counter(Path(str(video)).stem for video, problem in files.items() if not problem)
-    for stem, count in stems.items():
-        if count > 1:
-            raise UserError(
-                f"Several videos are called {stem} and would share one .npy file. Extract them into separate folders."
-            )
+
+    # The output mirrors everything below the folder that all inputs have in common.
+    found = [str(video) for video, problem in files.items() if not problem]
+    folders = [path_parts(video)[:-1] for video in found]
+    folders += [path_parts(name) for name in videos if as_path(name).is_dir()]
+    depth = max(1, len(os.path.commonprefix(folders)))  # noqa: RUF071 - these are tuples of whole names
     transpose = layout == "ms-tcn"
-    task = Extract(model=model, flow=flow, stride=stride or 16, window=window, transpose=transpose, folder=output)
+    task = Extract(
+        model=model, flow=flow, stride=stride or 16, window=window, transpose=transpose, folder=output, depth=depth
+    )
+    for name, count in Counter(map(task.file, found)).items():
+        if count > 1:
+            raise UserError(f"Several videos would be written to {output / name}. Rename one, or leave it out.")
     return write_results(task, options, files, output / "videos.csv", profile)
 
 

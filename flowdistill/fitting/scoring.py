@@ -184,7 +184,7 @@ def _evaluate(scorers: Sequence[Scorer], spec: FitSpec, output: Path | None) -> 
             notes.append(f"{name} has no record of its training videos, so they were not compared with these.")
         elif trained:
             problems.append(
-                f"{name} was trained on {counted(len(trained), noun)} of these, so its score is too optimistic: "
+                f"{name} was trained on {len(trained)} of these {noun}s, so its score is too optimistic: "
                 f"{first_few(trained)}."
             )
         if scorer.flagged.num_flagged:

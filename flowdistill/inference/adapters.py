@@ -7,6 +7,7 @@ of which takes one view of the video.
 import math
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import nullcontext
 from functools import cached_property, partial
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -24,6 +25,7 @@ from flowdistill.inference.averaging import to_probabilities
 from flowdistill.inference.limits import Limits, VideoProperties
 from flowdistill.inference.prediction import Prediction
 from flowdistill.runs.layout import RunLayout
+from pipeline_lib.artifacts.progress import Progress, hidden_progress
 from pipeline_lib.config.data import FrameFormat
 from pipeline_lib.config.experiments import EvalConfig
 from pipeline_lib.config.registry import eval_modalities, streams
@@ -130,7 +132,7 @@ class Adapter(ABC):
         frame_format: The size, rate and JPEG quality of the frames that the model takes.
         training_clips: The duration, frame rate and shape of the training clips, as far as they are known.
         needs_contrast: Whether low-contrast frames make the model unreliable.
-        has_fixed_window: Whether the model always sees the same duration, instead of spreading its frames over a video.
+        has_fixed_window: Whether the duration that the model sees at once cannot be changed.
     """
 
     name: str
@@ -213,7 +215,7 @@ class ClipAdapter(Adapter):
             typical_fps(self.training_clips) or self.frame_format.fps or trained.sampling.fps or DEFAULT_FPS
         )
         self.thresholds = (0.5,) * len(self.classes) if self.config.multi_label else None
-        self.has_fixed_window = trained.sampling.spacing == "stride"
+        self.has_fixed_window = trained.sampling.spacing == "stride" and self.model.input.num_frames is not None
 
     @cached_property
     def limits(self) -> Limits:
@@ -234,12 +236,15 @@ class ClipAdapter(Adapter):
             needed_fps = 0.5 * sampling.num_frames / seconds
         return _limits(clips, needed_fps, span, is_squeezed=self.frame_format.square or sampling.resize is not None)
 
-    def clip_seconds(self, fps: float) -> float:
+    def clip_seconds(self, fps: float, num_frames: int | None = None) -> float:
         """Return the duration of a clip with a fixed stride, if it is taken from frames at this rate."""
         sampling = self.trained.sampling
-        video = StoredVideo(0, 1, 1, 1, fps, format_fps=self.frame_format.fps)
-        num_frames = self.protocol().num_frames or sampling.num_frames
-        return clip_span(num_frames, clip_stride(sampling, video), sampling.interpolate) / fps
+        num_frames = num_frames or self.protocol().num_frames or sampling.num_frames
+        return clip_span(num_frames, self.stride(fps), sampling.interpolate) / fps
+
+    def stride(self, fps: float) -> float:
+        """Return the distance between the frames of a clip, in frames at this rate."""
+        return clip_stride(self.trained.sampling, StoredVideo(0, 1, 1, 1, fps, format_fps=self.frame_format.fps))
 
     def window(self, fps: float) -> float:
         """Return how many seconds of video the network typically saw at once in training."""
@@ -343,7 +348,19 @@ class ClipAdapter(Adapter):
 
     def _run(self, video: JpegVideo, protocol: EvalConfig, forward: Forward) -> Tensor:
         clips = ProtocolClips(self.index(video), protocol, self.trained.sampling, streams(self.config.modality))
-        (result,) = video_outputs(clips, self.trained.computed(forward), self.device)
+        compute = self.trained.computed(forward)
+        num_clips = len(set(clips.firsts(0)))
+        # A long video is cut into many clips, each of which can take a CPU several seconds.
+        is_long = protocol.num_clips == "all_frames" and num_clips > protocol.num_crops
+
+        with nullcontext() if is_long else hidden_progress(), Progress(self.name, num_clips, "clips") as progress:
+
+            def counted_forward(batch: dict[str, Tensor]) -> Any:
+                outputs = compute(batch)
+                progress.advance(len(outputs))
+                return outputs
+
+            (result,) = video_outputs(clips, counted_forward, self.device)
         return torch.stack(result.outputs)
 
 

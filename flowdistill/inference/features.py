@@ -32,6 +32,7 @@ from pipeline_lib.artifacts.progress import Progress
 from pipeline_lib.config.data import FrameFormat
 from pipeline_lib.config.registry import streams
 from pipeline_lib.loading.eval_clips import PIXELS_PER_PASS, ProtocolClips
+from pipeline_lib.loading.sampling import DEFAULT_FPS
 from pipeline_lib.models.backbone import FrozenBackbone
 from pipeline_lib.models.pretrained.hub import fetch, weights_digest
 from pipeline_lib.tasks.base import pooled_features, video_outputs
@@ -147,19 +148,24 @@ def _append_missing(reader: VideoReader, tracks: Sequence[WindowedModel], stride
     writer.finish({"widths": widths, "seconds": end / fps})
 
 
-def _clip_track(adapter: ClipAdapter, fps: float, span: float) -> WindowedModel:
+def _clip_track(adapter: ClipAdapter, fps: float, window: float | None) -> WindowedModel:
     """Wrap a clip network so that it yields pooled features per window. Overlapping windows share frames and flow."""
     sampling = adapter.trained.sampling
     frame_format = adapter.config.frame_format
     is_fixed = sampling.spacing != "segments"
-    # A window of a fixed length has room for only one clip.
+    # A clip with a fixed stride fills its window, which therefore has room for only one.
     protocol = adapter.protocol(num_clips=1 if is_fixed else None)
+    span = window or _DEFAULT_WINDOW
     if is_fixed:
         rate = stored_fps(fps, frame_format)
-        span = adapter.clip_seconds(rate)
+        if window:
+            protocol = protocol.model_copy(update={"num_frames": max(1, round(window * rate / adapter.stride(rate)))})
+        span = adapter.clip_seconds(rate, protocol.num_frames)
+
     forward = adapter.trained.computed(pooled_features(adapter.model, adapter.config.modality))
     modalities = streams(adapter.config.modality)
-    batch_size = max(1, min(_CLIPS_PER_PASS, PIXELS_PER_PASS // (8 * sampling.num_frames * sampling.crop**2)))
+    num_pixels = (protocol.num_frames or sampling.num_frames) * sampling.crop**2
+    batch_size = max(1, min(_CLIPS_PER_PASS, PIXELS_PER_PASS // (8 * num_pixels)))
 
     def embed(video: JpegVideo, starts: np.ndarray) -> Iterator[np.ndarray]:
         if is_fixed:
@@ -182,13 +188,19 @@ def _backbone_features(backbone: FrozenBackbone, device: torch.device, video: Jp
     return torch.cat(list(features.values())).cpu()
 
 
+def _window_record(tracks: Sequence[WindowedModel]) -> float | list[float]:
+    """Return the seconds per window or, if the models differ in them, those of each model."""
+    spans = [round(track.span, 6) for track in tracks]
+    return spans if len(set(spans)) > 1 else spans[0]
+
+
 class Extractor:
     """Computes features over time with one or more models, and concatenates them.
 
     Args:
         models: Predictors, or backbone names for which ``is_hub_model`` is true.
         stride: The number of video frames between consecutive feature vectors.
-        window: Seconds per window, for models that spread their frames over a whole video. The default is the
+        window: Seconds per window. The default is the length of a network's clips if they have a fixed stride, the
             ``window`` of a model from ``fit``, or else 1.
         transpose: Write (D, T) instead of (T, D).
         device: The device for the backbones.
@@ -219,21 +231,22 @@ class Extractor:
                 self.models += [member.adapter for member in model.members]
                 self.digests.append(model.digest)
 
-        if window and all(isinstance(model, Adapter) and model.has_fixed_window for model in self.models):
-            raise UserError("--window does not apply to a model whose clips or windows have a fixed length.")
-        self.window = window or _DEFAULT_WINDOW
-        first = self.models[0]
-        if window is None and not isinstance(first, ClipAdapter | FrozenBackbone):
-            self.window = first.config.window
+        self.window = window
+        for one in self.models:
+            if window and isinstance(one, Adapter) and one.has_fixed_window:
+                raise UserError(f"--window does not apply to {one.name}, whose input has a fixed length.")
 
     def claim(self, folder: Path) -> None:
         """Record the settings in ``features.json``, so that files made with different settings are never reused."""
         layout = "(D, T)" if self.transpose else "(T, D)"
-        settings = {"models": self.digests, "stride": self.stride, "window": self.window, "layout": layout}
+        # A clip's duration can depend on the frame rate, so each video also has a record of its own.
+        fps = next((model.default_fps for model in self.models if isinstance(model, Adapter)), DEFAULT_FPS)
+        window = _window_record(self._tracks(Path(), fps))
+        settings = {"models": self.digests, "stride": self.stride, "window": window, "layout": layout}
         path = folder / "features.json"
         if path.is_file() and json.loads(path.read_text(encoding="utf-8")) == settings:
             return
-        if path.is_file() and (any(folder.glob("*.npy")) or any(folder.glob("[!.]*.part"))):
+        if path.is_file() and (any(folder.rglob("*.npy")) or any(folder.rglob("[!.]*.part"))):
             raise UserError(
                 f"{folder} contains features from different models or settings (see {path.name}). "
                 "Choose a different folder."
@@ -246,19 +259,19 @@ class Extractor:
             if isinstance(model, ClipAdapter):
                 tracks.append(_clip_track(model, fps, self.window))
             elif isinstance(model, ViewAdapter):
-                tracks.append(model.track(video, self.window))
+                tracks.append(model.track(video, self.window or model.config.window))
             else:
                 assert isinstance(model, FrozenBackbone)
                 frame_format = FrameFormat(short_side=model.side, jpeg_quality=95)
                 features = partial(_backbone_features, model, self.device)
-                tracks.append(window_track(features, frame_format, self.window))
+                tracks.append(window_track(features, frame_format, self.window or _DEFAULT_WINDOW))
         return tracks
 
     def write(self, video: Path, output: Path) -> str:
         """Write a video's features as a float32 array unless ``output`` is up to date, and return a status line.
 
         Row i describes the window around frames [i · stride, (i + 1) · stride), so T = ⌈frames / stride⌉. A
-        ``.npy.json`` sidecar records the video, the time of the first frame, and the decoded frame rate and duration.
+        ``.npy.json`` sidecar records the video, its start, frame rate and duration, and the seconds per window.
         """
         if not video.is_file():
             raise UserError(f"{video}: there is no such file.")
@@ -276,9 +289,8 @@ class Extractor:
         cache = output.with_suffix(".part")
         try:
             reader = VideoReader(video, self.num_threads)
-            rows = scan(
-                reader, self._tracks(video, reader.fps), self.stride, cache / f"{digest([record, modified])}.npz"
-            )
+            tracks = self._tracks(video, reader.fps)
+            rows = scan(reader, tracks, self.stride, cache / f"{digest([record, modified])}.npz")
         except UserError:
             # Keep the folder only if the next run can resume from it.
             if not any(cache.glob("*.npz")):
@@ -287,9 +299,10 @@ class Extractor:
 
         description = self._save(rows, output)
         seconds = rows.attribute("seconds").item()
-        write_json(sidecar, record | {"start": reader.start, "fps": reader.fps, "seconds": seconds})
+        window = _window_record(tracks)
+        write_json(sidecar, record | {"start": reader.start, "fps": reader.fps, "seconds": seconds, "window": window})
         shutil.rmtree(cache)
-        return f"{output}: {description}, {reader.fps:g} fps"
+        return f"{output}: {description}, {reader.fps:g} fps, windows of {window} s"
 
     def _save(self, rows: StoredRows, output: Path) -> str:
         """Write the result of ``scan`` as a ``.npy`` file, and describe its shape."""

@@ -53,11 +53,14 @@ from pipeline_lib.datasets.times import DURATION_TOLERANCE_SECONDS
 from pipeline_lib.tasks.flow_probe.scores import PredictedFlow
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.video.in_memory import JpegVideo
+from pipeline_lib.video.probe_pool import decode_safely, probe_headers
 
 if TYPE_CHECKING:
     from flowdistill.fitting.clip_scorer import Scorer
 
 logger = logging.getLogger(__name__)
+
+_LONG_SECONDS = 60
 
 NumClips: TypeAlias = int | Literal["all_frames"]
 
@@ -186,6 +189,8 @@ class Predictor:
             predictions = [prediction for prediction, _ in stored]
             _, properties = stored[0]
         else:
+            if not segment:
+                self._announce_long_video(video)
             decoded = self._read(adapters, video, fps, segment)
             properties = self._properties(video, fps, decoded[0], segment)
             predictions = []
@@ -196,6 +201,18 @@ class Predictor:
         if warn:
             _warn(video_name(video), prediction.warning, prediction.unfamiliar)
         return prediction
+
+    def _announce_long_video(self, video: Video) -> None:
+        """Warn of a file that is far too long right away, because the work on it can take many minutes."""
+        if not isinstance(video, str | Path) or not Path(video).is_file():
+            return
+        seconds = decode_safely(Path(video), probe_headers).seconds or 0
+        limit = self._limits.max_seconds or math.inf
+        if seconds > max(limit, _LONG_SECONDS):
+            logger.warning(
+                f"{video} lasts {seconds:.0f} s, but the model expects at most {limit:.3g} s. It gets one prediction, "
+                "which can take a while. To locate its actions instead, use `flowdistill predict --timeline`."
+            )
 
     def _properties(
         self, video: Video, fps: float | None, frames: JpegVideo, segment: tuple[float, float] | None

@@ -111,7 +111,8 @@ class Result:
         if metric != column.name or not self._seed_intervals:
             return []
         value, *ends = np.mean(self._seed_intervals, axis=0)
-        shifted = np.add(ends, self.mean(metric) - value)
+        # The stored metrics have six decimals.
+        shifted = np.add(ends, self.mean(metric) - value).round(6)
         return list(map(float, shifted.clip(0, 1 if column.unit == "%" else None)))
 
     @property

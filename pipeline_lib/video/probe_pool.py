@@ -341,6 +341,11 @@ def probe_safely(path: str, decode: bool = True) -> Probe:
     return dict(probe_each([path], 0, decode))[path]
 
 
+def probe_headers(path: Path, _decode: bool) -> Probe:
+    """Probe only the headers of a file, as a function for ``decode_safely``."""
+    return probe_file(path, False)
+
+
 @cache
 def _decoding_pool(_pid: int) -> _WorkerPool:
     """Return the workers of one process. A fork, such as a web server's, must not share those of its parent."""

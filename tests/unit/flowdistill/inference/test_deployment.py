@@ -315,3 +315,17 @@ def test_the_script_gives_a_network_the_clips_of_its_evaluation(
     (video,), _ = standalone.read_video(path, [frame_format])
     requests = video_requests(model.config.protocol, model.config.sampling, video.info)
     assert_close(np.concatenate([video.clip(request) for request in requests]), model.preprocess(path))
+
+
+def test_a_long_video_is_announced_before_it_is_decoded_and_shows_progress(tmp_path: Path, monkeypatch, caplog) -> None:
+    caplog.set_level("INFO")
+    video = record(tmp_path / "long.mkv", np.zeros((700, 32, 32, 3), np.uint8))
+    model = color_meter(protocol=EvalConfig(num_clips="all_frames", max_clip_frames=100))
+    model.predict(video, warn=False)
+    assert "7/7 clips" in caplog.text
+
+    caplog.clear()
+    monkeypatch.setattr("flowdistill.inference.predictor.read_file", None)
+    with pytest.raises(TypeError):
+        model.predict(video, warn=False)
+    assert "--timeline" in caplog.text

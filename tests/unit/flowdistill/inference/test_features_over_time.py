@@ -12,6 +12,7 @@ import pytest
 from known_models import FORMAT, clock_frames, color_meter, read_clock, record
 from small_tree import HEIGHT, WIDTH, frames_of, make_run, training_spec, write_video
 from tiny_backbones import tiny_backbone
+from torch import nn
 
 from flowdistill import UserError, load_model
 from flowdistill.__main__ import main
@@ -20,6 +21,7 @@ from flowdistill.inference.features import Extractor, WindowedModel, scan
 from flowdistill.runs.model_names import is_hub_model
 from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.config.data import FrameFormat
+from pipeline_lib.models.base import ClipInput, FeatureHead, StagedNetwork
 from pipeline_lib.video.ffmpeg import ffmpeg_executable
 from pipeline_lib.video.in_memory import JpegVideo
 
@@ -143,7 +145,7 @@ def test_each_model_gets_whole_windows_in_its_own_format_and_a_scan_resumes(cloc
         assert len(computed) == num_computed
 
 
-@pytest.mark.parametrize(("window", "transpose"), [(None, False), (2.0, True)])
+@pytest.mark.parametrize(("window", "transpose"), [(None, False), (3.0, True)])
 def test_fixed_clips_shift_inward_and_segments_shrink_at_the_ends_of_a_video(
     clock, window, transpose, tmp_path
 ) -> None:
@@ -155,11 +157,31 @@ def test_fixed_clips_shift_inward_and_segments_shrink_at_the_ends_of_a_video(
 
     centers = 0.2 + 0.4 * np.arange(16)
     edges = centers + (window or 1) * np.array([[-0.5], [0.5]])
-    np.testing.assert_allclose(seconds[0], centers.clip(0.8, 5.3), atol=0.04)
+    # By default, a clip has four frames with a stride of five. Three seconds hold six of them.
+    span = 2.6 if window else 1.6
+    np.testing.assert_allclose(seconds[0], centers.clip(span / 2, 6.1 - span / 2), atol=0.04)
     # The centers of the segments are rounded to whole frames.
     np.testing.assert_allclose(seconds[3], edges.clip(0, 6.1).mean(axis=0), atol=0.07)
     sidecar = json.loads((tmp_path / "a.npy.json").read_text())
     assert (sidecar["start"], sidecar["fps"], sidecar["seconds"]) == pytest.approx((0, 10, 6.1))
+    assert sidecar["window"] == [span, window or 1]
+
+
+def test_the_output_mirrors_the_folders_of_the_input(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr("flowdistill.cli.common.ModelOptions.load", lambda *_: color_meter())
+    files = []
+    for label, num_frames in {"one": 8, "zero": 12}.items():
+        Path("clips", label).mkdir(parents=True)
+        record(Path("clips", label, "1.mkv"), clock_frames(num_frames))
+        files.append(f"{label}/1.npy")
+        # Adding a second class does not move the file of the first.
+        assert main(["features", "model", "clips", "-o", "out", "--stride", "4", "--window", "0.4"]) == 0
+        assert list(pd.read_csv("out/videos.csv")["file"]) == files
+    assert [len(np.load(Path("out", file))) for file in files] == [2, 3]
+
+    record(Path("clips/one/1.avi"), clock_frames(8))
+    assert main(["features", "model", "clips", "-o", "out"]) == 2
 
 
 def test_features_are_recomputed_only_for_a_changed_video(tmp_path: Path, caplog) -> None:
@@ -196,8 +218,9 @@ def test_the_settings_of_a_folder_can_change_only_while_it_has_no_features(name:
 
 def test_incompatible_settings_are_refused_and_leave_no_files(clock: Path, tmp_path: Path) -> None:
     models = [color_meter(), color_meter(frame_format=FrameFormat(normalize_contrast=True))]
+    fixed = color_meter(network=StagedNetwork({"grid": nn.AvgPool3d(1)}, FeatureHead(), ClipInput(3, num_frames=4), 3))
     with pytest.raises(UserError, match="--window"):
-        Extractor(models, 4, 2.0, False, "cpu", 1)
+        Extractor([*models, fixed], 4, 2.0, False, "cpu", 1)
     with pytest.raises(UserError, match="normalize_contrast"):
         Extractor(models, 4, None, False, "cpu", 1).write(clock, tmp_path / "a.npy")
     assert list(tmp_path.iterdir()) == [clock]

@@ -160,7 +160,7 @@ def test_the_same_predictions_get_the_same_interval_as_from_fit(summarize, num_s
 
     rows = np.arange(len(ids)) % NUM_VIDEOS
     expected = evaluate_predictions(np.empty(0), (rows + (rows >= 60)) % 4, rows % 4, groups).interval
-    assert result.interval("video_top1") == pytest.approx([expected.low, expected.high])
+    assert result.interval("video_top1") == pytest.approx([expected.low, expected.high], abs=1e-6)
     # The mistakes fill whole groups, so five groups say much less than a hundred videos.
     assert result.at_chance == [group_size == 20 and num_splits == 1]
 
