@@ -90,10 +90,10 @@ class ClipScorer(Scorer):
             warning=prediction.warning,
         )
 
-    def _preview(self, id: str) -> np.ndarray:
+    def _preview(self, id: str) -> bytes:
         clip = self._clip(id)
         (video,) = read_file(as_path(video_of(clip)), [FrameFormat(short_side=128)], 1, span_of(clip))
-        return clip_preview(video)
+        return clip_preview(video).tobytes()
 
     def predict(self, ids: Sequence[str]) -> dict[str, str]:
         """Classify clips in the resumable shards of ``flowdistill predict``."""

@@ -169,7 +169,7 @@ def find_mistakes(predictions: pd.DataFrame, classes: Sequence[str]) -> list[Mis
 
 
 def render_clips(
-    predictions: pd.DataFrame, preview: Callable[[str], np.ndarray], results: FitEvaluation, **context: Any
+    predictions: pd.DataFrame, preview: Callable[[str], bytes], results: FitEvaluation, **context: Any
 ) -> str:
     """Render the self-contained HTML report of a clip classifier.
 

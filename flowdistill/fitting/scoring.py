@@ -19,6 +19,7 @@ from flowdistill.fitting.clip_scorer import ClipScorer, Scorer, Scores
 from flowdistill.fitting.labels.summary import describe_labels
 from flowdistill.fitting.report import score_tile, table, wrapped
 from flowdistill.fitting.result import DataWarning
+from flowdistill.fitting.run_folder import RunFolder
 from flowdistill.fitting.train import make_spec
 from flowdistill.inference.load import load_model
 from flowdistill.inference.predictor import Predictor
@@ -82,7 +83,7 @@ def evaluate(
     *,
     compare_to: str | Path | Predictor | None = None,
     videos: str | Path | None = None,
-    classes: Sequence[str] | None = None,
+    classes: str | Sequence[str] | None = None,
     columns: Mapping[str, str] | None = None,
 ) -> Evaluation:
     """Score a model on labeled videos, with the metrics and confidence intervals of :func:`flowdistill.fit`.
@@ -119,15 +120,20 @@ def evaluate(
         raise UserError(f"{models[0].name} and {models[1].name} are different kinds of models, with different metrics.")
 
     labels, *more_labels = [labels] if isinstance(labels, str | Path | pd.DataFrame) else labels
-    given = {"more_labels": list(map(str, more_labels)), "videos": videos and str(videos), "columns": columns}
-    # Unusable videos are reported, however many they are.
-    given |= {"classes": classes, "dataset": {"max_reject_fraction": 1.0}}
+    given = {
+        "more_labels": list(map(str, more_labels)),
+        "videos": videos and str(videos),
+        "classes": [classes] if isinstance(classes, str) else classes,
+        "columns": columns,
+        # Unusable videos are reported, however many they are.
+        "dataset": {"max_reject_fraction": 1.0},
+    }
 
     with tempfile.TemporaryDirectory() as temporary:
         folder = Path(output or temporary).resolve()
         cache = part_folder(folder / REPORT)
         with artifact_lock(cache / "evaluate", wait_seconds=0):
-            options = merge_options(cache, labels, given, (), force=False)
+            options = merge_options(RunFolder(cache, cache, options=None), labels, given, (), force=False)
             if (folder / PREDICTIONS).as_posix() in options.all_labels:
                 raise UserError(f"{folder / PREDICTIONS} would be overwritten. Choose a different --output.")
             labeled = scorer_type.read_labels(options)

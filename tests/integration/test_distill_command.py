@@ -92,6 +92,17 @@ def test_a_table_gives_a_student_that_is_deployed_moved_and_updated(folder: Path
         np.testing.assert_allclose(table.loc[videos, list(scores.classes)], expected, atol=tolerance)
     np.testing.assert_allclose(held_out.filter(like="probability_"), expected, atol=1e-5)
 
+    # On the held-out clips, `evaluate` reproduces the table for the student, its export and a single experiment.
+    flowdistill(folder, "results", "run", "-o", "table.csv")
+    reported = pd.read_csv(folder / "table.csv", index_col="name").filter(regex="video_top1($|_low|_high)") / 100
+    for model, name in {"run": "student", "run/export": "student", "run/baseline": "baseline"}.items():
+        flowdistill(folder, "evaluate", model, "run/held_out.csv", "-o", "scores")
+        scored = json.loads((folder / "scores/evaluation.json").read_text())
+        np.testing.assert_allclose([scored["metrics"]["top1"], *scored["interval"]], reported.loc[name], atol=1e-5)
+    assert "was trained on" in flowdistill(folder, "evaluate", "run/baseline", "clips")
+    other_videos = ["evaluate", "run/baseline", "--set", "datasets.mine.videos=[clips/one]"]
+    assert "LABELS" in flowdistill(folder, *other_videos, status=2)
+
     # `fit` is tested on the same clips, and lists them in the same way.
     flowdistill(folder, *fit, "--backbone", "none")
     fitted = pd.read_csv(folder / "run/fit/held_out.csv")
@@ -121,7 +132,7 @@ def test_a_table_gives_a_student_that_is_deployed_moved_and_updated(folder: Path
 
     flowdistill(elsewhere, "results", "run", "-o", "results.csv")
     assert pd.read_csv(elsewhere / "results.csv", index_col="name").loc["student", "ms_per_video"] > 0
-    assert "run/baseline" in flowdistill(elsewhere, "evaluate", "run", status=2)
+    assert "LABELS" in flowdistill(elsewhere, "evaluate", "run", status=2)
 
     config = elsewhere / "run/distill.yaml"
     saved = config.read_text()

@@ -44,8 +44,11 @@ def test_the_clips_tutorial_works(media: Path, tmp_path: Path) -> None:
         (tmp_path / "clips" / label).mkdir(parents=True)
         for path in sorted((media / "jhmdb/videos" / label).glob("*.mp4"))[::6][:6]:
             shutil.copy(path, tmp_path / "clips" / label)
+        (tmp_path / "new_clips" / label).mkdir(parents=True)
+        shutil.copy(max((media / "jhmdb/videos" / label).glob("*.mp4")), tmp_path / "new_clips" / label)
     shutil.copy(path, tmp_path / "new.mp4")
     assert follow("fit.md", tmp_path)["models"]["appearance + motion"]["top1"] > 0.9
+    assert len(pd.read_csv(tmp_path / "scores/evaluation.csv")) == 2
     best = pd.read_csv(tmp_path / "predictions.csv").query("rank == 1")
     assert list(best["label"]) == ["golf"] + ["brush_hair"] * 6 + ["golf"] * 6
     assert (tmp_path / "run/export/model.onnx").is_file()

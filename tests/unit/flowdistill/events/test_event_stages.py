@@ -21,8 +21,8 @@ from flowdistill.fitting.features.extract import extract_features, missing_batch
 from flowdistill.fitting.report import (
     evaluations,
     next_commands,
-    results_text,
     sentences,
+    summary,
     table,
 )
 from pipeline_lib.artifacts.progress import Progress
@@ -142,4 +142,4 @@ def test_the_summary_mentions_a_split_by_time_and_missing_time():
 
 def test_the_summary_names_only_the_classes_that_use_a_threshold():
     results = replace(RESULTS, threshold_weights={"freeze": 0.5, "groom": 0})
-    assert [name in results_text(results) for name in ("freeze", "groom")] == [True, False]
+    assert [name in " ".join(summary(results)) for name in ("freeze", "groom")] == [True, False]
