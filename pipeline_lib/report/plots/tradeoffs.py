@@ -204,7 +204,7 @@ def inference_time(report: Report) -> list[RenderedPlot]:
     axes.set_xlabel(f"Time per {report.unit} on {summary.timings['device']}, ms")
     axes.set_ylabel(f"{summary.metric}, %")
     axes.legend(loc="center left", bbox_to_anchor=(1, 0.5))
-    caption = f"The bars are 95% CIs. Models with nearly the same time are drawn side by side."
+    caption = "The bars are 95% CIs. Models with nearly the same time are drawn side by side."
     return [RenderedPlot(figure, f"Accuracy vs. time per {report.unit}", caption)]
 
 
