@@ -5,7 +5,6 @@ the following tensors, where NAME is a ``FeatureSpec.name``:
 
 - ``NAME.weight`` (O · G · S, D), which includes the fusion weights, and one ``bias`` (O, G, S).
 - ``NAME.frequencies`` for a head on random Fourier features.
-- ``NAME.trees.…``: the fields of ``fitting.classifiers.trees.TreeArrays``, for a head of boosted trees.
 - ``NAME.references`` and ``NAME.threshold`` for ``Familiarity``.
 - ``encoders.ENCODER.…``: the encoders that are saved with the model.
 """
@@ -79,30 +78,6 @@ class _LinearHead(nn.Module):
         return self.weight @ features
 
 
-class _TreeHead(nn.Module):
-    """Evaluates all trees at once, one level at a time. See ``classifiers.trees.TreeArrays`` for the arguments."""
-
-    columns: Tensor
-    thresholds: Tensor
-    leaves: Tensor
-    weight: Tensor
-
-    def __init__(self, columns: Tensor, thresholds: Tensor, leaves: Tensor, weight: Tensor) -> None:
-        super().__init__()
-        self.register_buffer("columns", columns)
-        self.register_buffer("thresholds", thresholds)
-        self.register_buffer("leaves", leaves)
-        self.register_buffer("weight", weight)
-        self.num_inner_nodes = columns.shape[1]
-
-    def forward(self, features: Tensor) -> Tensor:
-        is_greater = (features[self.columns] > self.thresholds).long()
-        nodes = torch.zeros_like(self.columns[:, :1])
-        for _ in range(self.num_inner_nodes.bit_length()):
-            nodes = 2 * nodes + 1 + is_greater.gather(1, nodes)
-        return self.leaves.gather(1, nodes - self.num_inner_nodes)[:, 0] @ self.weight
-
-
 class FusedHeads(nn.Module):
     """Classifies the features of one sample, and measures how similar it is to the training samples.
 
@@ -126,9 +101,6 @@ class FusedHeads(nn.Module):
             own_tensors = with_prefix(tensors, f"{feature.name}.")
             if "weight" in own_tensors:
                 self.heads.append(_LinearHead(own_tensors["weight"], own_tensors.get("frequencies")))
-                self._head_inputs.append(feature.name)
-            if trees := with_prefix(own_tensors, "trees."):
-                self.heads.append(_TreeHead(**trees))
                 self._head_inputs.append(feature.name)
 
         self.familiarities = nn.ModuleList()

@@ -242,7 +242,7 @@ def _select_encoders(
     not overrule equally good heads that see the event itself, so the other encoders are preferred.
     """
     everything = _likelihoods(model)
-    primary = {feature.encoder for feature in features if feature.head.classifies and not feature.head.auxiliary}
+    primary = {feature.encoder for feature in features if feature.head.ridge and not feature.head.auxiliary}
     auxiliary = sorted({key.feature.encoder for key in everything.weights} - primary)
     if not auxiliary:
         return everything

@@ -1,11 +1,10 @@
 """Choose the steps of long recordings that the heads and the fusion weights are fitted on.
 
 Neighboring windows are nearly redundant, and most background is easy to recognize. A weighted sample that contains
-every event and the hardest background therefore trains almost as good a model as all steps do, in bounded memory.
+every event therefore trains almost as good a model as all steps do, in bounded memory.
 """
 
 import bisect
-from collections.abc import Callable
 
 import numpy as np
 
@@ -24,7 +23,6 @@ MAX_STEPS = 24_000
 _MIN_THINNED_STEPS = 1000
 _MIN_THINNED_LABEL_STEPS = 100
 _MAX_EVENT_FRACTION = 0.75
-_HARD_FRACTION = 1 / 3
 _LABELS_PER_BACKGROUND = 4
 _GOLDEN_RATIO = (5**0.5 - 1) / 2
 
@@ -56,21 +54,7 @@ def _sample_events(events: np.ndarray, count: int) -> np.ndarray:
     return np.asarray(starts[owners] + (ranks * lengths[owners] + offsets) // quotas[owners])
 
 
-def _add_hard_background(weights: np.ndarray, background: np.ndarray, event_scores: np.ndarray) -> None:
-    """Replace part of the sampled ``background`` with the steps that score highest, and keep the sample unbiased."""
-    count = int(np.count_nonzero(weights[background]))
-    step_weight = weights[background].mean()
-    ranked = background[np.argsort(-event_scores[background], kind="stable")]
-    hard, easy = np.split(ranked, [int(_HARD_FRACTION * count)])
-
-    weights[background] = 0
-    weights[hard] = step_weight
-    weights[evenly_spaced(np.sort(easy), count - len(hard))] = step_weight * len(easy) / (count - len(hard))
-
-
-def sample_steps(
-    labels: np.ndarray, events: np.ndarray, class_weights: bool, score_events: Callable[[np.ndarray], np.ndarray]
-) -> np.ndarray:
+def sample_steps(labels: np.ndarray, events: np.ndarray, class_weights: bool) -> np.ndarray:
     """Subsample the training steps, and compute their sample weights.
 
     A large training set is thinned to every second step of an event and every fourth step of background. If more
@@ -82,8 +66,6 @@ def sample_steps(
         labels: int (N,), the label of each training step, numbered from 0 without gaps.
         events: int (N,), the ascending number of each step's event, or ``NO_EVENT``.
         class_weights: Weight each label by the inverse square root of its frequency.
-        score_events: Given the weights of a first sample, scores how much each step (N,) resembles an event. It is
-            called only if the background is capped, to find its hardest steps (Fithian and Hastie 2014).
 
     Returns:
         The weight (N,) of each step, which is 0 if the step is left out.
@@ -116,9 +98,6 @@ def sample_steps(
         rows = np.flatnonzero(labels == label)
         chosen = evenly_spaced(rows, count) if is_background[label] else rows[_sample_events(events[rows], count)]
         weights[chosen] = totals[label] / count
-
-    if (counts < thinned)[is_background].any():
-        _add_hard_background(weights, np.flatnonzero(~has_event), score_events(weights))
     return weights
 
 

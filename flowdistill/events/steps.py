@@ -7,7 +7,6 @@ docs/method.md).
 
 import itertools
 from collections.abc import Sequence
-from functools import partial
 
 import numpy as np
 from scipy.ndimage import maximum_filter1d
@@ -23,7 +22,6 @@ from flowdistill.events.windows import PAIRS_PER_STEP, pair_times, step_times
 from flowdistill.fitting.classifiers import heads
 from flowdistill.fitting.classifiers.cross_validation import group_folds
 from flowdistill.fitting.classifiers.targets import NO_FOLD, UNKNOWN, Split, Splits, one_hot
-from flowdistill.fitting.classifiers.trees import fit_trees
 from flowdistill.frames.reader import MAX_MISSING_FRACTION, missing_fraction
 from flowdistill.frames.views import STEPS_PER_WINDOW
 from flowdistill.inference.events import Event
@@ -58,7 +56,6 @@ class Steps:
     """
 
     def __init__(self, spec: FitSpec, labels: EventLabels, store: FeatureStore) -> None:
-        self._store = store
         self.fps = STEPS_PER_WINDOW / labels.window
         listed = labels.usable_recordings(spec.manifest)
         self.point_classes = tuple(point_classes(listed.values()))
@@ -170,7 +167,7 @@ class Steps:
         label_sets = np.unique(self._event_classes(rows), axis=0, return_inverse=True)[1].ravel()
         events = self._event_numbers(rows)
         head_weights = np.zeros(len(train))
-        head_weights[rows] = sample_steps(label_sets, events, class_weights, partial(self._event_scores, rows))
+        head_weights[rows] = sample_steps(label_sets, events, class_weights)
 
         if np.count_nonzero(head_weights) <= heads.MAX_DUAL_SAMPLES:
             folds = self._inner_folds(train, NUM_INNER_FOLDS)
@@ -201,22 +198,6 @@ class Steps:
         continues &= ((np.diff(self._event_classes(rows), axis=0) == 0) & (np.diff(states, axis=0) >= 0)).all(axis=1)
         has_event = (states > 0).any(axis=1)
         return np.where(has_event, np.cumsum(has_event & np.append(True, ~continues)) - 1, NO_EVENT)
-
-    def _event_scores(self, rows: np.ndarray, weights: np.ndarray) -> np.ndarray:
-        """Score how much each of ``rows`` resembles an event, with trees fitted to the rows that have a weight."""
-        scores = np.zeros(len(rows))
-        sample = rows[weights > 0]
-        labels = (self.targets.states[sample] > 0).any(axis=1, keepdims=True).astype(int)
-        for name, feature in self._store.specs.items():
-            if feature.head.trees:
-                read = partial(self._store.features, name, self.targets.ids)
-                trees = fit_trees(
-                    heads.to_float(read(sample)), labels, weights[weights > 0], np.ones((1, 1), np.float32)
-                )
-                scores += np.concatenate([trees.scores(heads.to_float(read(block))) for block in heads.blocks(rows)])[
-                    :, 0
-                ]
-        return scores
 
     def _inner_folds(self, train: np.ndarray, num_folds: int) -> np.ndarray:
         """Assign the training steps to folds (N,) by group, or else by time. All other steps get ``NO_FOLD``."""

@@ -76,7 +76,7 @@ class StepModel(SplitModel):
         for key, weights in fusion.weights.items():
             parts = []
             for block in heads.blocks(rows):
-                inputs = self._inputs(key, source.features(key.feature.name, self.targets.ids, block))
+                inputs = self._inputs(key.feature, source.features(key.feature.name, self.targets.ids, block))
                 parts.append(self._heads[key][NO_FOLD].scores(inputs))
             scores = np.concatenate(parts).reshape(votes.shape)
             votes = votes + weights[:, None, None] * scores[voters, np.arange(len(offsets))]

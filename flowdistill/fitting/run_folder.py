@@ -158,7 +158,7 @@ def _write_weights(path: Path, fitted: "Fitted", spec: FitSpec, results_digest: 
     footage_keys = [footage.key for id, footage in spec.footage.items() if id not in spec.rejected]
     inputs = {name: record.key for name, record in spec.encoders.items()} | {"footage": digest(footage_keys)}
     parameters = {"folds": spec.num_folds, "window": spec.encoder_options.window, "class_weights": spec.class_weights}
-    versions = distribution_versions(["lightgbm", "numpy", "scipy"])
+    versions = distribution_versions(["numpy", "scipy"])
     provenance = make_record(STAGE, [type(fitted).__module__], parameters, inputs, versions)
     provenance |= {"files": {FUSION_RESULTS: results_digest}}
 

@@ -88,8 +88,6 @@ class HeadOptions(Section):
     """Approximate an RBF kernel with random Fourier features. Use this for low-dimensional, hand-crafted features."""
     logistic: bool = False
     """Also fit a multinomial logistic regression. This applies only to single-label data of up to 4,000 clips."""
-    trees: bool = False
-    """Also fit gradient-boosted trees. They suit a few hundred measurements of which only some matter to each class."""
     familiarity: bool = False
     """Flag a video as unfamiliar if its cosine similarity to all training videos is low. This suits embeddings, and
     applies only if the model uses the encoder to classify."""
@@ -98,11 +96,6 @@ class HeadOptions(Section):
     this value if the training videos are diverse. This suits cheap measurements, since the encoder then always runs."""
     auxiliary: bool = False
     """For recordings, drop the encoder unless it improves event detection. Use this for indirect cues like context."""
-
-    @property
-    def classifies(self) -> bool:
-        """Whether any head is trained on this output."""
-        return self.ridge or self.trees
 
 
 class FeatureSpec(Section):

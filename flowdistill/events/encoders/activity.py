@@ -37,7 +37,7 @@ class ActivityEncoder(FrozenEncoder):
     def __init__(self, options: EncoderOptions) -> None:
         super().__init__(options)
         self.views = [View("activity")]
-        self.outputs = {"context": HeadOptions(random_features=True, trees=True, auxiliary=True)}
+        self.outputs = {"context": HeadOptions(random_features=True, auxiliary=True)}
         self.register_buffer("filters", _context_filters(), persistent=False)
 
     def forward(self, view: Tensor) -> dict[str, Tensor]:

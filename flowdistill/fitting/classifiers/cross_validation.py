@@ -10,7 +10,6 @@ from flowdistill.encoders.fitted_model import fourier_features
 from flowdistill.fitting.classifiers import heads
 from flowdistill.fitting.classifiers.calibration import Calibrator, FusionWeights, fuse_heads
 from flowdistill.fitting.classifiers.targets import NO_FOLD, UNKNOWN, Split, Targets, evenly_spaced, one_hot
-from flowdistill.fitting.classifiers.trees import Trees, fit_trees
 from flowdistill.runs.spec import FeatureSpec
 from pipeline_lib.artifacts.progress import Progress
 
@@ -31,7 +30,7 @@ class HeadKey(NamedTuple):
     """Identifies a head by its input features and its kind."""
 
     feature: FeatureSpec
-    kind: Literal["ridge", "logistic", "trees"] = "ridge"
+    kind: Literal["ridge", "logistic"] = "ridge"
 
 
 def group_folds(groups: np.ndarray, max_folds: int) -> np.ndarray:
@@ -65,7 +64,7 @@ class SplitModel:
         self._is_scored = (split.held_out & score_held_out) | (split.inner_folds != NO_FOLD)
         self.scored_rows = np.flatnonzero(self._is_scored)
         self._head_rows = np.flatnonzero(split.head_weights)
-        self._heads: dict[HeadKey, Mapping[int, heads.Linear | Trees]] = {}
+        self._heads: dict[HeadKey, heads.Head] = {}
         self._scores: dict[HeadKey, np.ndarray] = {}
         self._votes: dict[HeadKey, np.ndarray] = {}
         self._frequencies: dict[FeatureSpec, torch.Tensor] = {}
@@ -75,11 +74,11 @@ class SplitModel:
         counts = np.tensordot(weights, one_hot(targets.states[split.train], targets.num_states), 1) + weights.mean()
         self.log_prior = np.log(counts / counts.sum(axis=1, keepdims=True))
 
-    def _inputs(self, key: HeadKey, values: np.ndarray) -> np.ndarray:
+    def _inputs(self, feature: FeatureSpec, values: np.ndarray) -> np.ndarray:
         """Convert stored features to the float32 inputs of a head."""
         inputs = heads.to_float(values)
-        if key.feature in self._frequencies and key.kind != "trees":
-            return fourier_features(torch.from_numpy(inputs), self._frequencies[key.feature]).numpy()
+        if feature in self._frequencies:
+            return fourier_features(torch.from_numpy(inputs), self._frequencies[feature]).numpy()
         return inputs
 
     def _residuals(self, rows: np.ndarray, chains: np.ndarray) -> np.ndarray:
@@ -111,7 +110,7 @@ class SplitModel:
     ) -> heads.Problem:
         sources = np.searchsorted(value_rows, rows)
         return heads.Problem(
-            read=lambda positions: self._inputs(HeadKey(feature), values[sources[positions]]),
+            read=lambda positions: self._inputs(feature, values[sources[positions]]),
             targets=targets,
             sample_weights=self.split.head_weights[rows],
             folds=self.split.inner_folds[rows],
@@ -121,7 +120,7 @@ class SplitModel:
     def _fit_ridge(self, feature: FeatureSpec, values: np.ndarray, value_rows: np.ndarray) -> heads.Head:
         """Fit a ridge head for each chain on its labeled samples. Chains labeled on the same samples share a solve."""
         columns = np.arange(np.prod(self.targets.shape)).reshape(self.targets.shape)
-        width = self._inputs(HeadKey(feature), values[:1]).shape[1]
+        width = self._inputs(feature, values[:1]).shape[1]
         head = {}
         for fold in (NO_FOLD, *range(self.split.inner_folds.max() + 1)):
             head[fold] = heads.Linear(np.zeros((width, columns.size), np.float32), np.zeros(columns.size, np.float32))
@@ -140,29 +139,6 @@ class SplitModel:
                 head[fold].bias[columns[:, chains].ravel()] = linear.bias
         return head
 
-    def _fit_trees(self, features: np.ndarray) -> dict[int, Trees]:
-        """Fit trees that tell each class from the rest. A sample casts the same vote for all offsets and phases."""
-        state_classes = self.targets.classes_of(np.arange(self.targets.num_states))
-        classes = self.targets.classes_of(self.targets.states[self._head_rows])
-        # With two classes, the second ensemble would only be the negative of the first.
-        first_class = int(state_classes[-1] == 1)
-        labels = []
-        votes = []
-        for chain, column in enumerate(classes.T):
-            for label in range(first_class, state_classes[-1] + 1):
-                labels.append(np.where(column == UNKNOWN, UNKNOWN, column == label))
-                votes.append(np.zeros(self.targets.shape, np.float32))
-                votes[-1][:, chain, state_classes == label] = 1
-
-        weight = np.reshape(votes, (len(votes), -1))
-        sample_weights = self.split.head_weights[self._head_rows]
-        folds = self.split.inner_folds[self._head_rows]
-        head = {}
-        for fold in (NO_FOLD, *range(self.split.inner_folds.max() + 1)):
-            is_train = (folds != fold) | (fold == NO_FOLD)
-            head[fold] = fit_trees(features[is_train], np.transpose(labels)[is_train], sample_weights[is_train], weight)
-        return head
-
     def fit_heads(self, feature: FeatureSpec, values: np.ndarray, value_rows: np.ndarray) -> None:
         """Fit the heads for one feature. Afterward, pass all samples to ``score`` and then call ``finish``.
 
@@ -176,13 +152,7 @@ class SplitModel:
             sample = heads.to_float(values[np.searchsorted(value_rows, evenly_spaced(rows, heads.MAX_DUAL_SAMPLES))])
             self._frequencies[feature] = torch.from_numpy(heads.random_frequencies(sample, feature.head.standardize))
 
-        fitted: dict[HeadKey, Mapping[int, heads.Linear | Trees]] = {}
-        if feature.head.ridge:
-            fitted[HeadKey(feature)] = self._fit_ridge(feature, values, value_rows)
-        if feature.head.trees:
-            fitted[HeadKey(feature, "trees")] = self._fit_trees(
-                heads.to_float(values[np.searchsorted(value_rows, rows)])
-            )
+        fitted = {HeadKey(feature): self._fit_ridge(feature, values, value_rows)}
         is_one_softmax = self.targets.shape[:2] == (1, 1)
         if feature.head.logistic and is_one_softmax and len(rows) <= heads.MAX_DUAL_SAMPLES:
             labels = one_hot(self.targets.states[rows, 0], self.targets.num_states)
@@ -201,7 +171,7 @@ class SplitModel:
             positions = np.searchsorted(self.scored_rows, rows[is_selected])
             selected = values if is_selected.all() else values[is_selected]
             for key, scores in self._scores.items():
-                inputs = self._inputs(key, selected)
+                inputs = self._inputs(key.feature, selected)
                 scores[positions] = self._heads[key][fold].scores(inputs).reshape(-1, *self.targets.shape)
 
     def finish(self) -> None:
@@ -214,9 +184,6 @@ class SplitModel:
     def fusion(self, encoders: Collection[str] | None = None) -> FusionWeights[HeadKey]:
         """Fit the fusion weights on the out-of-fold scores, for the heads of ``encoders`` or else for all heads."""
         keys = tuple(key for key in self._votes if encoders is None or key.feature.encoder in encoders)
-        if (self.split.inner_folds == NO_FOLD).all():
-            # Trees memorize a single example, and their uncalibrated log-odds would outweigh all other heads.
-            keys = tuple(key for key in keys if key.kind != "trees") or keys
         if keys not in self._fusions:
             inner_rows = np.flatnonzero((self.split.inner_folds != NO_FOLD) & (self.split.fusion_weights > 0))
             rows = evenly_spaced(inner_rows, MAX_CALIBRATION_SAMPLES)
@@ -237,18 +204,12 @@ class SplitModel:
             name = key.feature.name
             head = self._heads[key][NO_FOLD]
             factors = np.repeat(weights, num_chains * num_states)
-            if isinstance(head, Trees):
-                trees = head._replace(weight=factors * head.weight).arrays()
-                arrays |= {f"{name}.trees.{field}": values for field, values in trees._asdict().items()}
-                continue
-
             arrays[f"{name}.weight"] = arrays.get(f"{name}.weight", 0) + (factors * head.weight).T
             arrays["bias"] += (factors * head.bias).reshape(self.targets.shape)
             if key.feature in self._frequencies:
                 arrays[f"{name}.frequencies"] = self._frequencies[key.feature].numpy()
 
-        tensors = {name: torch.tensor(values) for name, values in arrays.items()}
-        return {name: tensor.float() if tensor.is_floating_point() else tensor for name, tensor in tensors.items()}
+        return {name: torch.tensor(values).float() for name, values in arrays.items()}
 
 
 Model = TypeVar("Model", bound=SplitModel)
@@ -269,7 +230,7 @@ def cross_validate(
     train_rows = np.flatnonzero(np.any([split.head_weights for split in splits], axis=0))
     other_rows = np.setdiff1d(np.concatenate([model.scored_rows for model in models.values()]), train_rows)
 
-    specs = {name: feature for name, feature in source.specs.items() if feature.head.classifies}
+    specs = {name: feature for name, feature in source.specs.items() if feature.head.ridge}
     with Progress("heads", len(specs) * len(splits), "heads") as progress:
         for name, feature in specs.items():
             values = source.features(name, targets.ids, train_rows)
@@ -291,7 +252,7 @@ def cross_validate(
 
 def view_weights(fusion: FusionWeights[HeadKey], specs: Mapping[str, FeatureSpec]) -> dict[str, float]:
     """Sum the fusion weights of the heads of each view. A view that is not used gets 0."""
-    totals = dict.fromkeys((feature.view for feature in specs.values() if feature.head.classifies), 0.0)
+    totals = dict.fromkeys((feature.view for feature in specs.values() if feature.head.ridge), 0.0)
     for key, weights in fusion.weights.items():
         totals[key.feature.view] += float(weights.sum())
     return totals

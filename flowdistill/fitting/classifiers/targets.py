@@ -54,10 +54,6 @@ class Targets:
         """The relative positions of the samples that each sample votes on. They include 0."""
         return (0,)
 
-    def classes_of(self, states: np.ndarray) -> np.ndarray:
-        """Map states to the classes within their chain. ``UNKNOWN`` stays as it is."""
-        return states
-
     def voted_states(self, rows: np.ndarray, is_visible: np.ndarray) -> np.ndarray:
         """Return the states (len(rows), O, G) that ``rows`` vote on. States outside ``is_visible`` are unknown."""
         return np.where(is_visible[rows, None, None], self.states[rows, None], UNKNOWN)

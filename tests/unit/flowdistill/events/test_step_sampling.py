@@ -24,15 +24,11 @@ def recording(seed: int, num_events: int, mean_length: float, mean_gap: float) -
     return np.unique(labels, return_inverse=True)[1], events
 
 
-def no_scores(weights: np.ndarray) -> np.ndarray:
-    return np.zeros(len(weights))
-
-
 @settings(max_examples=25, deadline=None)
 @given(st.integers(0, 99), st.sampled_from([1, 9, 400, 2000, 2001, 6000, 18_000]), st.floats(1, 12), st.floats(1, 30))
 def test_every_event_is_sampled_and_the_sample_is_bounded(seed, num_events, mean_length, mean_gap):
     labels, events = recording(seed, num_events, mean_length, mean_gap)
-    weights = sample_steps(labels, events, True, no_scores)
+    weights = sample_steps(labels, events, True)
 
     assert set(events[weights > 0]) == set(events)
     assert np.count_nonzero(weights) <= min(max(DEFAULT_STEPS, 2 * num_events), MAX_STEPS)
@@ -41,7 +37,7 @@ def test_every_event_is_sampled_and_the_sample_is_bounded(seed, num_events, mean
 
 def test_the_sample_stays_bounded_and_keeps_every_label_beyond_the_limit_on_events():
     labels, events = recording(0, 60_000, 2, 3)
-    is_sampled = sample_steps(labels, events, True, no_scores) > 0
+    is_sampled = sample_steps(labels, events, True) > 0
     assert is_sampled.sum() <= MAX_STEPS
     assert set(labels[is_sampled]) == set(labels)
     assert (labels[is_sampled] == 0).mean() > 0.1
@@ -52,26 +48,14 @@ def test_the_sample_stays_bounded_and_keeps_every_label_beyond_the_limit_on_even
 def test_many_labels_do_not_crowd_out_the_background(num_labels, class_weights):
     _, events = recording(0, 1500, 20, 40)
     labels = np.where(events == NO_EVENT, 0, 1 + events % num_labels)
-    weights = sample_steps(labels, events, class_weights, no_scores)
+    weights = sample_steps(labels, events, class_weights)
     assert (labels[weights > 0] == 0).mean() > 0.12
 
 
 def test_all_phases_are_sampled_if_each_event_gets_one_step():
     events = np.column_stack([np.full((15_000, 3), NO_EVENT), np.arange(15_000).repeat(3).reshape(-1, 3)]).ravel()
-    weights = sample_steps((events != NO_EVENT).astype(int), events, True, no_scores)
+    weights = sample_steps((events != NO_EVENT).astype(int), events, True)
     np.testing.assert_allclose((weights.reshape(-1, 6)[:, 3:] > 0).mean(axis=0), 1 / 3, atol=0.01)
-
-
-def test_the_hardest_background_is_sampled_without_biasing_the_weights():
-    labels, events = recording(0, 300, 5, 200)
-    scores = np.random.default_rng(0).exponential(size=len(labels))
-    weights = sample_steps(labels, events, False, lambda _: scores)
-
-    is_background = labels == 0
-    assert weights[is_background][np.argsort(-scores[is_background])[:500]].all()
-    assert np.average(scores[is_background], weights=weights[is_background]) == pytest.approx(1, abs=0.06)
-    without_scores = sample_steps(labels, events, False, no_scores)
-    np.testing.assert_allclose(np.bincount(labels, weights), np.bincount(labels, without_scores))
 
 
 @pytest.mark.parametrize(

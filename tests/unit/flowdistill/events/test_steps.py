@@ -184,18 +184,6 @@ def test_each_auxiliary_encoder_is_kept_only_if_it_finds_more_events(motion, act
     assert [key.feature.encoder for key in decoder.fusion.weights] == [used]
 
 
-@pytest.mark.parametrize(("num_events", "kinds"), [(2, {"ridge"}), (6, {"ridge", "trees"})])
-def test_trees_are_used_only_if_inner_folds_can_calibrate_them(num_events, kinds, tmp_path):
-    feature = FEATURE.model_copy(update={"head": FEATURE.head.model_copy(update={"trees": True})})
-    spec = write_run(tmp_path, events("a.mp4"), signals={feature: 1})
-    store = FeatureStore(spec)
-    steps = Steps(spec, labels_of(spec), store)
-    train = np.arange(len(steps.has_event)) < 10 * num_events * steps.fps
-    split = steps.split(train, ~train, class_weights=True)
-    model = cross_validate(steps.targets, [split], store, StepModel)[split]
-    assert {key.kind for key in model.fusion().weights} == kinds
-
-
 @pytest.mark.slow
 def test_a_backbone_that_adds_nothing_is_left_out_of_the_model(tmp_path):
     encoder = WindowAppearanceEncoder(WindowOptions(backbone=str(tiny_backbone("vit", tmp_path / "vit")), window=2))

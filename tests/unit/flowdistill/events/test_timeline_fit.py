@@ -140,7 +140,7 @@ def test_a_model_warns_once_the_code_of_its_features_has_changed(
 )
 def test_frequent_labels_are_subsampled_and_keep_their_total_weight(sizes: list, kept: list, totals: list) -> None:
     labels = np.repeat(np.arange(len(sizes)), sizes)
-    weights = sample_steps(labels, labels - 1, class_weights=False, score_events=np.zeros_like)
+    weights = sample_steps(labels, labels - 1, class_weights=False)
     assert list(np.bincount(labels, weights > 0)) == kept
     assert np.bincount(labels, weights) == pytest.approx(totals)
     assert np.diff(np.flatnonzero(weights)).max() <= 1.5 * np.ceil(sizes[0] / kept[0]) + 1
