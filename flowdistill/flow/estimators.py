@@ -8,7 +8,7 @@ from concurrent.futures import BrokenExecutor, Executor
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from functools import cache
 from queue import SimpleQueue
-from typing import Any, Protocol, TypeVar
+from typing import Any, TypeAlias, TypeVar
 
 import numpy as np
 import torch
@@ -37,35 +37,18 @@ _CHUNKS_PER_GPU = 2
 _TEST_SIZE = (256, 340)
 
 
-class Estimator(Protocol):
-    """A thread-safe motion method.
-
-    Attributes:
-        color: Whether it takes RGB instead of grayscale frames.
-        num_threads: The number of threads that keep it busy.
-    """
-
-    color: bool
-    num_threads: int
-
-    def pairs_per_call(self, height: int, width: int) -> int:
-        """Return the number of pairs that a chunk should have."""
-
-    def __call__(self, frames: np.ndarray) -> np.ndarray:
-        """Compute (N − |offset|, C, H, W) values for ``PartialVideo`` from uint8 (N, H, W) or (N, H, W, 3) frames.
-
-        Raises:
-            ValueError: If the frames are too small or the motion is not finite.
-        """
-
-
 def _compute(kind: Motion, method: MotionMethod, file_format: FileFormat, frames: np.ndarray) -> np.ndarray:
     (values,) = motion_images_with_retry(kind, [method], frames, convert=lambda _, motion: file_format.convert(motion))
     return values
 
 
 class CpuEstimator:
-    """Computes each chunk on one core, in the calling thread."""
+    """Computes each chunk on one core, in the calling thread.
+
+    Attributes:
+        color: Whether it takes RGB instead of grayscale frames.
+        num_threads: The number of threads that keep it busy.
+    """
 
     def __init__(self, kind: Motion, file_format: FileFormat, num_threads: int) -> None:
         self._kind = kind
@@ -82,7 +65,11 @@ class CpuEstimator:
         return max(1, min(_CPU_CHUNK_PAIRS, _CPU_CHUNK_PIXELS // (height * width)))
 
     def __call__(self, frames: np.ndarray) -> np.ndarray:
-        """Compute the motion of a chunk."""
+        """Compute (N − |offset|, C, H, W) values for ``PartialVideo`` from uint8 (N, H, W) or (N, H, W, 3) frames.
+
+        Raises:
+            ValueError: If the frames are too small or the motion is not finite.
+        """
         with self._guard:
             return _compute(self._kind, self._method, self._file_format, frames)
 
@@ -150,6 +137,10 @@ class GpuEstimator:
     def __call__(self, frames: np.ndarray) -> np.ndarray:
         """Compute the motion of a chunk."""
         return self._call(_compute_on_gpu, self._file_format, frames)
+
+
+Estimator: TypeAlias = CpuEstimator | GpuEstimator
+"""A thread-safe motion method."""
 
 
 def usable_gpus() -> Sequence[str]:

@@ -5,7 +5,7 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path, PurePosixPath
-from typing import Any, Protocol
+from typing import Any, Protocol, TypeAlias
 
 import cv2
 import numpy as np
@@ -63,41 +63,6 @@ class Sink(Protocol):
 
     def check_running(self) -> None:
         """Raise an exception if the command is being stopped."""
-
-
-class Source(Protocol):
-    """A video whose motion can be written."""
-
-    @property
-    def origin(self) -> str:
-        """Where the video is, independent of the working directory."""
-
-    @property
-    def digest(self) -> str:
-        """The SHA-256 of its content."""
-
-    @property
-    def footage(self) -> str:
-        """Identifies the video that it shows, whichever motion is taken from it."""
-
-    @property
-    def problem(self) -> str:
-        """Why it cannot be used, or an empty string."""
-
-    @property
-    def adjustments(self) -> list[str]:
-        """How its frames differ from those that the options ask for, or that denseflow would read."""
-
-    @property
-    def fps(self) -> float:
-        """The rate of the frames that are written, or 0 if it is unknown."""
-
-    @property
-    def num_frames(self) -> int:
-        """The expected number of frames."""
-
-    def write(self, sink: Sink) -> VideoInfo:
-        """Send the video to a sink. Raise ``DecodingError`` if it turns out to be unusable."""
 
 
 @dataclass(frozen=True)
@@ -169,7 +134,7 @@ class VideoFile:
 
     @property
     def footage(self) -> str:
-        """The same as ``digest``."""
+        """Identifies the video that it shows, whichever motion is taken from it. It is the same as ``digest``."""
         return self.digest
 
     @property
@@ -356,6 +321,10 @@ class StoredVideo:
             jpegs = _read(self.motion, video.first_frame + max(-offset, 0), pairs)
             sink.add_motion(partial(_requantize, jpegs, video.height, quantization, sink.file_format), len(pairs))
         return VideoInfo(video.num_frames, video.height, video.width, video.fps)
+
+
+Source: TypeAlias = VideoFile | StoredVideo
+"""A video whose motion can be written. ``write`` raises ``DecodingError`` if it turns out to be unusable."""
 
 
 def _read(shard: Shard, first_row: int, rows: range) -> list[memoryview]:
