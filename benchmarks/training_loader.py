@@ -23,7 +23,7 @@ import torch
 from common import emit, log
 from torch.utils.data import DataLoader
 
-from flowdistill.frames.in_memory import decode_file
+from flowdistill.frames.in_memory import read_file
 from pipeline_lib.config.data import FrameFormat, Motion
 from pipeline_lib.config.objectives import MotionDistillation
 from pipeline_lib.config.training import SamplingConfig
@@ -59,7 +59,7 @@ def pack(videos: list[Path], frame_format: FrameFormat, folder: Path) -> ClipInd
     method = create_method(motion, torch.device("cpu"), 1)
     with ShardPart(paths[0], "benchmark") as frames, ShardPart(paths[1], "benchmark") as flow:
         for path in videos:
-            video = decode_file(path, frame_format, 1)
+            (video,) = read_file(path, [frame_format], 1)
             positions, about = range(video.num_frames), (video.height, video.width, video.fps)
             frames.append(path.name, [video.jpeg(position) for position in positions], *about)
             looped = [video.num_frames // 2 + position % NUM_FLOW_FRAMES for position in positions]

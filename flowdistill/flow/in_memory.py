@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 import torch
 
-from flowdistill.frames.in_memory import Frames, decode_file, probe_video
+from flowdistill.frames.in_memory import Frames, local_video, probe_video, warn_if_flat
 from pipeline_lib.config.data import FrameFormat, Motion
 from pipeline_lib.config.errors import parsed
 from pipeline_lib.loading.sampling import DEFAULT_FPS
@@ -16,6 +16,7 @@ from pipeline_lib.motion.base import create_method
 from pipeline_lib.motion.visualize import compute
 from pipeline_lib.utils.device import choose_device
 from pipeline_lib.utils.errors import UserError
+from pipeline_lib.video.file_frames import read_with_ffmpeg
 
 logger = logging.getLogger(__name__)
 
@@ -46,7 +47,9 @@ def read_video(
         logger.warning(f"{path}: reading only {max_frames} of {probe.num_frames} frames; --max-frames sets the limit.")
 
     frame_format = FrameFormat(short_side=short_side, jpeg_quality=100, normalize_contrast=normalize_contrast)
-    video = decode_file(path, frame_format, 1, probe, max_frames)
+    with local_video(path) as file:
+        video = read_with_ffmpeg(file, probe, frame_format, 1, {"max_frames": max_frames})
+    warn_if_flat(path, video, frame_format)
     return np.stack(list(video)), video.fps or DEFAULT_FPS
 
 

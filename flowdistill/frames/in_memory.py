@@ -199,25 +199,3 @@ def read_file(
         probe = _shared_probe(path, file_identity(path))
         part = {"start": segment[0], "end": segment[1]}
         return [read_with_ffmpeg(file, probe, frame_format, num_threads, part) for frame_format in formats]
-
-
-def decode_file(
-    path: Path, frame_format: FrameFormat, num_threads: int, probe: Probe | None = None, max_frames: int | None = None
-) -> JpegVideo:
-    """Probe a video file, and then run the frames stage on it. Unlike :func:`read_file`, this can stop early.
-
-    Args:
-        path: A local file, or one in object storage.
-        frame_format: The size, rate and JPEG quality of the result.
-        num_threads: Threads of the decoder.
-        probe: The result of :func:`probe_video`, if it is known.
-        max_frames: Stop after this many output frames.
-
-    Raises:
-        UserError: If the file is missing or cannot be decoded.
-    """
-    probe = probe or probe_video(path)
-    with local_video(path) as file:
-        video = read_with_ffmpeg(file, probe, frame_format, num_threads, {"max_frames": max_frames})
-    warn_if_flat(path, video, frame_format)
-    return video

@@ -12,13 +12,14 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
+from decoded_videos import decode_file
 from scipy.special import softmax
 from small_tree import CLASSES, HEIGHT, WIDTH, frames_of, make_run, make_tree, training_spec, write_video
 from torch.utils.data import DataLoader
 
 import flowdistill
 from flowdistill import ClipDataset, compute_flow, create_model, load_model
-from flowdistill.frames.in_memory import decode_file, encode_frames
+from flowdistill.frames.in_memory import encode_frames
 from flowdistill.inference.video import newest
 from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.artifacts.tables import read_table
@@ -97,7 +98,7 @@ def test_frames_and_flow_in_memory_equal_the_shards(
     motion_spec = MotionSpec(**names, motion="m", motion_kind=motion, device="cpu")
     extract_motion(motion_spec, tmp_path / "rgb.h5", tmp_path / "flow.h5", 1)
     rgb, flow = Shard(tmp_path / "rgb.h5"), Shard(tmp_path / "flow.h5")
-    for video in (decode_file(path, frame_format, 1), encode_frames(frames, 25.0, frame_format)):
+    for video in (decode_file(path, frame_format), encode_frames(frames, 25.0, frame_format)):
         assert (video.num_frames, video.fps) == (rgb.videos[0].num_frames, rgb.videos[0].fps)
         lazy_flow = JpegFlow(video, motion, create_method(motion, torch.device("cpu"), 1))
         for positions in ([0, 4, 5], range(video.num_frames)):

@@ -8,10 +8,11 @@ import cv2
 import numpy as np
 import pytest
 import torch
+from decoded_videos import decode_file
 from hypothesis import given
 from hypothesis import strategies as st
 
-from flowdistill.frames.in_memory import decode_file, encode_frames
+from flowdistill.frames.in_memory import encode_frames
 from flowdistill.frames.reader import open_video
 from flowdistill.inference.video import Stream, sliding_windows
 from pipeline_lib.config.data import FrameFormat, Motion
@@ -151,7 +152,7 @@ def test_files_streams_and_arrays_keep_the_same_evenly_spaced_frames(tmp_path: P
 
     expected = list(encode_frames(frames[::step], fps, FrameFormat()))
     for video in (
-        decode_file(path, frame_format, 1),
+        decode_file(path, frame_format),
         window.encode(frame_format),
         encode_frames(frames, fps, frame_format),
     ):

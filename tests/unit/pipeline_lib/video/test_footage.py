@@ -14,12 +14,13 @@ import h5py
 import numpy as np
 import pytest
 import torch
+from decoded_videos import decode_file
 from small_tree import CLASSES, make_run, training_spec
 
 from flowdistill import Predictor
 from flowdistill.__main__ import main
 from flowdistill.flow.in_memory import read_video
-from flowdistill.frames.in_memory import decode_file, encode_frames
+from flowdistill.frames.in_memory import encode_frames
 from flowdistill.frames.sliding_windows import VideoReader
 from flowdistill.inference.adapters import ClipAdapter
 from flowdistill.inference.video import open_stream, sliding_windows
@@ -213,7 +214,7 @@ def test_a_low_frame_rate_camera_gives_the_true_speed_in_every_flow_field(
     rows = Shard(tmp_path / "flow.h5").read_frames(range(8 * repeats))
     speeds = [(np.median(unstack_channels(decode_frame(row, False), 64)[0]) - 128) / 127 * 4 for row in rows]
     assert speeds == pytest.approx([-frame_offset] * len(rows), rel=0.1)
-    video = decode_file(path, frame_format, 1)
+    video = decode_file(path, frame_format)
     assert JpegFlow(video, motion, create_method(motion, torch.device("cpu"), 1)).read_frames(range(len(rows))) == rows
     assert stored_stride(6, None, memory_index(video).video(0)) == 2 * repeats
 
@@ -303,10 +304,10 @@ def test_low_contrast_frames_get_a_warning_that_suggests_a_setting(
     frames = panning(4)
     path = write(tmp_path / "a.avi", (29315 + frames * 6.5).astype("<u2"), 25, "-c:v ffv1", "gray16le")
     normalized = NATIVE.model_copy(update={"normalize_contrast": True})
-    shown = grays(decode_file(path, normalized, 1))
+    shown = read_video(path, NATIVE.short_side, normalize_contrast=True)[0][..., 0]
     assert np.ptp(shown) > 240 and np.corrcoef(shown.ravel(), frames.ravel())[0, 1] > 0.98 and not caplog.records
     assert np.ptp(grays(encode_frames(np.repeat(frames[..., None] // 16, 3, 3), 25.0, normalized))) > 240
-    assert np.ptp(grays(decode_file(path, NATIVE, 1))) < 16 and "normalize_contrast" in caplog.text
+    assert np.ptp(read_video(path, NATIVE.short_side)[0]) < 16 and "normalize_contrast" in caplog.text
 
 
 def test_interlaced_video_has_no_combing_artifacts(tmp_path: Path) -> None:
@@ -378,4 +379,4 @@ def test_a_decoder_crash_fails_only_one_video(tmp_path: Path, monkeypatch: pytes
     path = write(tmp_path / "a.mp4", panning(2))
     monkeypatch.setattr(probing, "_probe_container", lambda *_: os.kill(os.getpid(), signal.SIGKILL))
     with pytest.raises(UserError, match=r"a\.mp4.*crashed"):
-        decode_file(path, NATIVE, 1)
+        decode_file(path, NATIVE)
