@@ -54,7 +54,6 @@ class JobStatus:
         slurm_job: The ID of its SLURM job, or "".
         started: When the job started, in seconds since the epoch.
         updated: When it last reported.
-        phase: Which of its steps the job is in, if it has several.
         count: How many of ``total`` items it had finished then. ``unit`` names them, as in ``steps``.
         seconds_left: The job's estimate at that time.
         note: Its latest measurements, such as the loss, or a remark on its outcome.
@@ -71,7 +70,6 @@ class JobStatus:
     slurm_job: str = field(default_factory=lambda: os.environ.get("SLURM_JOB_ID", ""))
     started: float = field(default_factory=time.time)
     updated: float = field(default_factory=time.time)
-    phase: str = ""
     count: int = 0
     total: int = 0
     unit: str = ""

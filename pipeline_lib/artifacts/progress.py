@@ -6,7 +6,7 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
-from typing import Any, Self
+from typing import Self
 
 from tqdm import tqdm
 
@@ -106,11 +106,6 @@ class Progress:
         done = self.count + self._fraction
         return (self.total - done) / self._rate if self._initial < done < self.total else None
 
-    @property
-    def status_fields(self) -> dict[str, Any]:
-        """The fields of a ``JobStatus`` that describe this progress."""
-        return {"count": self.count, "total": self.total, "unit": self.unit, "seconds_left": self.seconds_left}
-
     def _publish(self) -> None:
         if self._is_hidden:
             return
@@ -120,7 +115,7 @@ class Progress:
         if job is not self:
             job._fraction = self.count / max(self.total, 1)
             note = f"{self.label}: {self.count}/{self.total} {self.unit}"
-        publish(note=note, **job.status_fields)
+        publish(count=job.count, total=job.total, unit=job.unit, seconds_left=job.seconds_left, note=note)
 
     def _log(self) -> None:
         if self._is_hidden:

@@ -126,13 +126,10 @@ def parse_subset(text: str, origin: str) -> str:
     return SUBSET_ALIASES[text.lower()]
 
 
-def parse_span(
-    row: CsvRow, units: Mapping[str, Unit] | None = None, allow_point: bool = False
-) -> tuple[float, float] | None:
+def parse_span(row: CsvRow, units: Mapping[str, Unit], allow_point: bool = False) -> tuple[float, float] | None:
     """Return the start and end of a row in seconds, or None if it has neither. They are equal only for a point."""
     if not row.get("start") and not row.get("end"):
         return None
-    units = units or {}
     if "frames" in units.values() or "duration" in units:
         raise row.error("the start and the end must be times, not frames or a duration.")
 

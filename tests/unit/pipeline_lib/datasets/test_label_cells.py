@@ -17,13 +17,13 @@ def row(**cells: str) -> CsvRow:
 
 
 def test_clock_times_become_seconds():
-    assert parse_span(row(start="62:03.5", end="2:03:04")) == (3723.5, 7384)
+    assert parse_span(row(start="62:03.5", end="2:03:04"), {}) == (3723.5, 7384)
 
 
 @pytest.mark.parametrize(("start", "end"), [("3", "3"), ("-0.5", "3"), ("4", "3"), ("3", "")])
 def test_a_clip_needs_a_duration(start, end):
     with pytest.raises(UserError, match=r"a\.csv"):
-        parse_span(row(start=start, end=end))
+        parse_span(row(start=start, end=end), {})
 
 
 def test_a_column_name_determines_its_role_and_unit():
