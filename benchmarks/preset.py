@@ -1,4 +1,4 @@
-"""Choose the network and the recipe of the preset `gpu` on training clips, and then test the choice once.
+"""Compare pretrained networks for `distill` on training clips, and then test the choice once.
 
     python benchmarks/preset.py tune     # every setting, on held-out training clips
     python benchmarks/preset.py test     # the best settings, the teacher and D3D, on the test videos
@@ -15,7 +15,7 @@ The protocol:
   Between the networks, the accuracy of the student decides, because that is the model which users deploy. During
   tuning, the motion encoder stands in for both of the student's motion models.
 - Test. The student averages the fine-tuned network with the motion models that `student.py` has recorded for the same
-  videos, and `encoders.py` has recorded the results of `fit`. The workflow trains the preset's teacher, as it ships.
+  videos, and `encoders.py` has recorded the results of `fit`. The workflow trains a small teacher on DIS flow.
   D3D is the chosen setting with the paper's loss, at λ = 1. Neither of the two is tuned. The other network is tested
   too, for information: the test does not change the choice.
 - Goals. Averaged over the datasets, fine-tuning is 3 points above its probe, and the student at most 2 below `fit`.
@@ -415,11 +415,16 @@ def measure(folders: Folders, stage: str, setting: Setting) -> None:
 
 
 def measure_teacher(folders: Folders, dataset: str) -> ScoreFile:
-    """Train the preset's teacher with the workflow, record it, and return its scores of the training videos."""
+    """Train a small teacher with the workflow, record it, and return its scores of the training videos."""
+    distillation = {"preset": "small", "splits": [1], "protocols": ["one_clip", "training_clips"]}
+    # The teacher sees the flow of the frames that X-CLIP would get.
+    distillation |= {"frame_format": "distill_gpu_256", "motion": "dis_compressed"}
+    distillation["overrides"] = {"sampling": {"num_frames": 8}}
     settings = {
         "hardware": {"device": "cpu"},
         "protocols": {"training_clips": {"num_clips": 1, "subset": "train"}},
-        "distillations": {"mine": {"preset": "gpu", "splits": [1], "protocols": ["one_clip", "training_clips"]}},
+        "distillations": {"mine": distillation},
+        "experiments": {"distill_mine_teacher": {"views": "twelve_views"}},
     }
     plan = run_networks(folders.media, dataset, ["teacher"], settings, folders.cache / "teacher" / dataset, "all")
     (teacher,) = plan.replicates("distill_mine_teacher")

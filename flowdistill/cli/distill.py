@@ -37,8 +37,8 @@ def distill(
     output: Annotated[Path | None, common.output_option("The folder for the configuration and the results.")] = None,
     videos: common.VideoFolder = None,
     preset: Annotated[
-        Literal["gpu", "finetune", "small"] | None,
-        Option(help="Fine-tune X-CLIP or another network, or train small ones.", show_default="gpu if there is one"),
+        Literal["gpu", "small"] | None,
+        Option(help="Fine-tune pretrained I3D, or train small networks.", show_default="gpu if there is one"),
     ] = None,
     model: Annotated[
         str | None, Option(help="The network to train, from `list models`.", show_default="the preset's")
@@ -282,16 +282,11 @@ def _check_checkpoint(plan: "Plan") -> None:
         try:
             convert_file(start.file, baseline.named_model)
         except UserError:
-            options = {}
-            for name, preset in plan.configuration.distill_presets.items():
-                if preset.other_models is None:
-                    options[preset.model.name] = f"--preset {name}"
             model = find_published_model(tensors)
             if model is not None and model != baseline.named_model.name:
-                remedy = f"It fits {model}, so use {options.get(model, f'--model {model}')}."
+                remedy = f"It fits {model}, so use --model {model}."
             else:
-                others = [f"{option} for {name}" for name, option in options.items() if name != baseline.model.name]
-                remedy = f"Add {', '.join(others)}, or name the checkpoint's network with --model."
+                remedy = "Name the checkpoint's network with --model."
             raise UserError(
                 f"--init-from {start.file} does not fit {baseline.named_model.name}, which is the network of the "
                 f"preset `{settings.preset}`. {remedy}"

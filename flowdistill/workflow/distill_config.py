@@ -35,7 +35,7 @@ datasets:
 
 distillations:
   {DATASET}:
-    preset: auto           # `gpu` fine-tunes X-CLIP, `finetune` another network, and `small` trains on a CPU.
+    preset: auto           # `gpu` fine-tunes I3D, and `small` trains on a CPU.
     distill_weight: [1.0]  # Each value of λ trains a D3D student.
     seeds: [0]             # Each seed trains every model again.
     controls: false        # Also train the default student without any flow, for as many steps.

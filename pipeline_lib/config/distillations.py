@@ -48,12 +48,10 @@ class DistillPreset(Section):
     final_note: str = ""
     """A note that `flowdistill distill` prints after its results."""
     model: ModelConfig
-    """The network of both streams. If it takes only RGB, the teacher is that of the preset ``small``."""
-    other_models: str | None = None
-    """The preset that replaces this one if you choose another network or other weights, which its recipe would not
-    suit."""
-    pretrained: bool
-    """Start from the model's published video weights or, if it has none, from ImageNet weights."""
+    """The network of both streams."""
+    init_from: str
+    """Its initial weights. Unless these are ``random``, another model starts from its own published video weights or,
+    if it has none, from ImageNet weights. Weights with a record bring their own input, flow and protocol."""
     frame_format: str
     large_frame_format: str
     """The frame format for models whose clips do not fit into ``frame_format``."""
@@ -74,8 +72,7 @@ class DistillConfig(Section):
 
     preset: str = AUTO
     """A key of ``distill_presets``. ``auto`` chooses ``gpu`` if the jobs have a GPU and ``small`` otherwise, unless
-    ``model`` suits only one of them. The output folder remembers that choice. With another ``model`` or ``init_from``,
-    ``gpu`` gives way to ``finetune``."""
+    ``model`` suits only one of them. The output folder remembers that choice."""
     model: ModelConfig | None = None
     """The network of both streams. If it takes only RGB, the teacher keeps the preset's."""
     init_from: str | None = None

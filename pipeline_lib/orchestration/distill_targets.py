@@ -260,14 +260,7 @@ class _Template:
 
     @cached_property
     def preset_name(self) -> str:
-        """The preset that is used, which is the chosen one unless that has another for the user's model or weights."""
-        name = self._chosen_preset()
-        preset = self._preset(name)
-        model = self.settings.model
-        is_other_model = self.settings.init_from is not None if model is None else model != preset.model
-        return preset.other_models if preset.other_models and is_other_model else name
-
-    def _chosen_preset(self) -> str:
+        """The preset that the user has chosen, or the one that suits the model and the hardware."""
         settings = self.settings
         values = self.sources.values
         if settings.preset != AUTO:
@@ -282,12 +275,10 @@ class _Template:
         has_gpu = device == "cuda" or (device == AUTO and (self.on_gpu_cluster or usable_gpus()))
         return self.sources.chosen_presets.setdefault(self.dataset, GPU if has_gpu else SMALL)
 
-    def _preset(self, name: str) -> DistillPreset:
-        return self._parsed(DistillPreset, self._lookup("distill_presets", name, "preset"), "distill_presets", name)
-
     @cached_property
     def preset(self) -> DistillPreset:
-        return self._preset(self.preset_name)
+        name = self.preset_name
+        return self._parsed(DistillPreset, self._lookup("distill_presets", name, "preset"), "distill_presets", name)
 
     @property
     def model(self) -> ModelConfig:
@@ -295,24 +286,18 @@ class _Template:
 
     @cached_property
     def record(self) -> InferenceConfig | None:
-        """The record of the baseline's initial weights, whose input and protocol replace those of the preset.
-
-        It is None if the weights have no record, and for the published weights of the preset's own network, for which
-        the preset was made.
-        """
+        """The record of the baseline's initial weights, if any. Its input and protocol replace those of the preset."""
         if self.model.parsed_options.takes_pairs:
             return None
         init_from = self._initial_weights(self.model)
         record = self._read_record(init_from)
-        is_published = init_from.removeprefix(IMPORTED) in SOURCES
 
         if record is None and is_checkpoint_file(init_from):
             # As in the importer, a third-party file is taken to follow the published weights of its network.
             record = next((source.config() for source in SOURCES.values() if source.model == self.model.name), None)
-            is_published = True
         if record is None or record.two_dimensional or record.sampling is None:
             return None
-        return None if is_published and self.model.name == self.preset.model.name else record
+        return record
 
     @property
     def teacher_model(self) -> ModelConfig:
@@ -434,9 +419,11 @@ class _Template:
     def _initial_weights(self, model: ModelConfig) -> str:
         if self.settings.init_from is not None and (model == self.model or self.settings.init_from == RANDOM):
             return self.settings.init_from
-        if self.preset.pretrained and model.name in SOURCES:
+        if model == self.preset.model or self.preset.init_from == RANDOM:
+            return self.preset.init_from
+        if model.name in SOURCES:
             return model.name
-        return IMAGENET if self.preset.pretrained and model.parsed_options.imagenet else RANDOM
+        return IMAGENET if model.parsed_options.imagenet else RANDOM
 
     def _splits(self) -> list[int]:
         num_splits = _whole_dataset(self.dataset, self.sources.values["datasets"]).get("num_splits")
@@ -467,23 +454,20 @@ class _Template:
             "protocols": self.protocols,
         }
 
-    def _small(self, overrides: Mapping[str, Any] | None = None, **changes: Any) -> "_Template":
-        """Return the template of the preset ``small`` for the same data, with changes to its recipe and settings."""
+    def _small(self) -> "_Template":
+        """Return the template of the preset ``small`` for the same data."""
         settings: dict[str, Any] = dict.fromkeys(("model", "init_from", "frame_format", "motion"))
         settings["preset"] = SMALL
-        settings["overrides"] = merged(merged(self.data_overrides, self.settings.motion_overrides), overrides or {})
+        settings["overrides"] = merged(self.data_overrides, self.settings.motion_overrides)
         settings["protocols"] = self.validation_protocols
-        return replace(self, changes=settings | changes)
+        return replace(self, changes=settings)
 
     def _teacher(self) -> dict[str, Any]:
-        if not self.teacher_model.parsed_options.takes_flow:
-            # D3D gives the teacher the flow of its student's frames, so the teacher has to be trained on those.
-            clips = {"sampling": {"num_frames": self.recipe.sampling.num_frames}}
-            small = self._small(clips, frame_format=self.frame_format, motion=self.motion)
-            return small._teacher() | {"views": small.preset.protocols[0]}
-
         teacher = self._training("train_teacher", self.preset.teacher, self.teacher_model)
         teacher["init_from"] = self.teacher_weights
+        if self.teacher_model != self.model:
+            # It names a layer of the student's network.
+            teacher["overrides"].pop("freeze_until", None)
         return teacher | {"description": "Flow teacher", "modality": "flow", "motion": self.motion}
 
     def _ensemble(self, role: str, description: str) -> dict[str, Any]:

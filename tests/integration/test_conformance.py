@@ -38,7 +38,7 @@ SECONDS = 0.8
 FRAMES = 12
 # With this preset, the student's members differ in their frame formats and in how they sample frames.
 DISTILLATION = {
-    "preset": "finetune",
+    "preset": "gpu",
     "model": {"name": "s3dg_slim", "options": {"depth_multiplier": 0.0625, "min_depth": 4}},
     "init_from": "random",
     "overrides": {
@@ -46,6 +46,7 @@ DISTILLATION = {
         "global_batch_size": 2,
         "micro_batch_size": 2,
         "precise_bn_batches": 8,
+        "sampling": {"crop": 112, "short_side": [128, 160]},
         "schedule": {"warmup_steps": 1, "lr": 0.02},
     },
     "motion_overrides": {"steps": 20},

@@ -24,9 +24,11 @@ pytestmark = pytest.mark.slow
 FORMATS = [(128, 72, 25, 2), (72, 128, 59.94, 0.6), (160, 136, 12, 1.5), (64, 64, 30, 3)]
 SETTINGS = {
     "small": {"overrides": {"steps": 60}},
-    # These are the preset's frames and clips, with a network that is narrow enough for a CPU.
-    # The test replaces X-CLIP by a tiny one, which takes four small frames.
-    "gpu": {
+    # A tiny X-CLIP, which takes four small frames, with a narrow I3D as its teacher.
+    "hub": {
+        "model": {"name": "hub"},
+        "init_from": "random",
+        "protocols": ["one_clip"],
         "overrides": {
             "steps": 12,
             "schedule": {"warmup_steps": 1, "lr": 0.01},
@@ -34,13 +36,14 @@ SETTINGS = {
         },
         "motion_overrides": {"steps": 60},
     },
-    "finetune": {
+    "gpu": {
         "model": {"name": "r2plus1d_18", "options": {"width": 4}},
         "init_from": "random",
         "overrides": {
             "steps": 12,
             "global_batch_size": 2,
             "micro_batch_size": 2,
+            "sampling": {"crop": 112, "short_side": [128, 160]},
             "schedule": {"warmup_steps": 1, "lr": 0.01},
         },
         "motion_overrides": {"steps": 60},
@@ -76,9 +79,11 @@ def make_videos(folder: Path, multi_label: bool) -> None:
 
 
 def distill(folder: Path, settings: dict) -> None:
-    backbone = tiny_backbone("xclip", folder / "xclip", depth=4)
+    if settings.get("model", {}).get("name") == "hub":
+        backbone = tiny_backbone("xclip", folder / "xclip", depth=4)
+        settings = settings | {"model": {"name": "hub", "options": {"backbone": str(backbone)}}}
     options = [f"--set=distillations.mine.{key}={value}" for key, value in settings.items()]
-    options.append(f"--set=distill_presets.gpu.model.options.backbone={backbone}")
+    options.append("--set=distill_presets.gpu.model.options={depth_multiplier: 0.0625, min_depth: 4}")
     command = ["distill", "clips.csv", "-o", "run", "--set=datasets.mine.num_shards=1", *options, "--cores", "1"]
     done = subprocess.run([sys.executable, "-m", "flowdistill", *command], cwd=folder, capture_output=True, text=True)
     assert done.returncode == 0, done.stdout[-3000:] + done.stderr[-3000:]
@@ -86,12 +91,13 @@ def distill(folder: Path, settings: dict) -> None:
 
 @pytest.mark.timeout(1800)
 @pytest.mark.parametrize(
-    ("preset", "protocol", "multi_label"),
-    [("small", "twelve_views", False), ("gpu", "one_clip", False), ("finetune", "ten_clips", True)],
+    ("variant", "protocol", "multi_label"),
+    [("small", "twelve_views", False), ("hub", "one_clip", False), ("gpu", "ten_clips", True)],
 )
-def test_deployed_models_reproduce_their_evaluation(preset, protocol, multi_label, bare_python, tmp_path) -> None:
+def test_deployed_models_reproduce_their_evaluation(variant, protocol, multi_label, bare_python, tmp_path) -> None:
     make_videos(tmp_path, multi_label)
-    distill(tmp_path, SETTINGS[preset] | {"preset": preset, "objective": {"multi_label": multi_label}})
+    preset = "small" if variant == "small" else "gpu"
+    distill(tmp_path, SETTINGS[variant] | {"preset": preset, "objective": {"multi_label": multi_label}})
     layout = Layout(tmp_path / "run/output")
     videos = sorted(tmp_path.glob("validation/*.mp4"))
 
@@ -122,8 +128,8 @@ def test_deployed_models_reproduce_their_evaluation(preset, protocol, multi_labe
         np.testing.assert_allclose(
             probabilities(teacher.model(views).numpy()), evaluated("teacher", protocol)[0], atol=1e-4
         )
-    shapes = {"small": (3, 8, 48, 48), "gpu": (3, 8, 48, 48), "finetune": (3, 16, 112, 112)}
-    assert ClipDataset.from_model(teacher)[0]["rgb"].shape == shapes[preset]
+    shapes = {"small": (3, 8, 48, 48), "hub": (3, 4, SIDE, SIDE), "gpu": (3, 16, 112, 112)}
+    assert ClipDataset.from_model(teacher)[0]["rgb"].shape == shapes[variant]
 
     if preset == "small" and not multi_label:
         weights = {path: path.stat().st_mtime_ns for path in layout.root.glob("experiments/*/*/*.safetensors")}

@@ -185,7 +185,7 @@ def test_the_suggested_fit_is_tested_on_the_same_segments_and_labels(folder: Pat
 def test_only_options_that_pass_validation_are_saved(folder: Path) -> None:
     torch.save(torchvision.models.video.r2plus1d_18().state_dict(), folder / "kinetics.pth")
     words = ["clips", "-o", "run", "--preset", "small"]
-    assert "--preset finetune" in distill(folder, *words, "--init-from", "kinetics.pth", status=2)
+    assert "--model torchvision/r2plus1d_18" in distill(folder, *words, "--init-from", "kinetics.pth", status=2)
     assert "--device cpu" in distill(folder, *words, "--device", "cuda", status=1, CUDA_VISIBLE_DEVICES="")
     text = (folder / "run/distill.yaml").read_text()
     assert "kinetics" not in text and "cuda" in text
@@ -198,9 +198,10 @@ def test_a_checkpoint_file_is_fine_tuned_as_a_trial_on_a_gpu(folder: Path, monke
 
     # The simulated GPU computes on the CPU, and interprets TV-L1's kernels, which other tests cover.
     smaller = ["motion=farneback", "protocols=[one_clip]", "overrides.sampling.num_frames=4"]
+    smaller.append("model.name=torchvision/r2plus1d_18")
     settings = [f"--set=distillations.mine.{setting}" for setting in smaller]
     words = ["clips", "-o", "run", "--init-from", "kinetics.pth", "--set", "trial=true", *settings]
-    assert "Preset: finetune" in distill(folder, *words, python=sys.executable, **environment(1))
+    assert "Preset: gpu" in distill(folder, *words, python=sys.executable, **environment(1))
 
     kernel = checkpoint["stem.0.weight"]
     expected = {"baseline": kernel, "teacher": kernel.mean(dim=1, keepdim=True).expand(-1, 2, -1, -1, -1)}

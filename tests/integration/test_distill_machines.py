@@ -8,7 +8,11 @@ from pathlib import Path
 import forkserver
 import nbformat
 import pytest
+from released_checkpoints import save_tensorflow, tensorflow_variables
 from simulated_gpu import environment
+from small_networks import weights_of
+
+from flowdistill import create_model
 
 pytestmark = pytest.mark.slow
 
@@ -67,17 +71,20 @@ def python(tmp_path_factory: pytest.TempPathFactory):
 
 
 @pytest.mark.parametrize(
-    ("preset", "major", "gib", "precision"),
+    ("major", "gib", "precision"),
     [
-        pytest.param("gpu", 7, 8, "float16", id="gpu-RTX2070"),
-        pytest.param("finetune", 7, 15, "float16", id="finetune-T4"),
-        pytest.param("finetune", 7, 8, "float16", id="finetune-RTX2070"),
-        pytest.param("finetune", 8, 12, "bfloat16", id="finetune-RTX3060"),
+        pytest.param(7, 15, "float16", id="T4"),
+        pytest.param(7, 8, "float16", id="RTX2070"),
+        pytest.param(8, 12, "bfloat16", id="RTX3060"),
     ],
 )
-def test_the_presets_fit_on_a_small_gpu(
-    preset: str, major: int, gib: int, precision: str, folder: Path, python: Path
-) -> None:
+def test_the_preset_gpu_fits_on_a_small_gpu(major: int, gib: int, precision: str, folder: Path, python: Path) -> None:
+    # These stand-ins have the names and shapes of DeepMind's checkpoints, and lie where they would be downloaded to.
+    for name, scope, in_channels in (("rgb_imagenet", "RGB", 3), ("flow_imagenet", "Flow", 2)):
+        tensors = weights_of(create_model("i3d", in_channels=in_channels))
+        download = folder / "run/output/imported/downloads" / name
+        save_tensorflow(download, tensorflow_variables(tensors, f"{scope}/inception_i3d/"))
+
     variables = os.environ | environment(values=False)
     # Leave 1 GiB for the CUDA context and the desktop.
     variables |= {"SIMULATED_GPU_MAJOR": str(major), "SIMULATED_GPU_MIB": str(1024 * (gib - 1))}
@@ -85,17 +92,14 @@ def test_the_presets_fit_on_a_small_gpu(
     # `trial=true` would also shrink the batches.
     settings = ["--set", "distillations.mine.overrides.steps=2", "--set", "datasets.mine.num_shards=1"]
     settings += ["--set", "distillations.mine.motion_overrides.steps=3", "--set", "recipes.motion_fisher.min_steps=0"]
-    if preset == "finetune":
-        settings += ["--init-from", "random"]
     command = [python, "-m", "flowdistill", "distill", "clips", "-o", "run", *settings]
     done = subprocess.run(command, cwd=folder, env=variables, capture_output=True, text=True, check=False)
     text = done.stdout + done.stderr
     assert done.returncode == 0 and "Simulated GPU" in text and "UserWarning" not in text, text
-    assert f"Preset: {preset}" in text
+    assert "Preset: gpu" in text and "64 frames of 224 × 224" in text and "deepmind/i3d_flow_imagenet" in text
     assert "`flowdistill fit`" in done.stdout.rpartition("Report:")[2]
 
     output = folder / "run/output"
     assert (output / "report/distill_mine.html").is_file()
     (log,) = (path.read_text() for path in output.glob("logs/train/distill_mine_d3d*/*/*.log"))
-    batch_size = {"gpu": 16, "finetune": 32}[preset]
-    assert f"training in {precision}" in log and f"global batch {batch_size} = 16 clips" in log
+    assert f"training in {precision}" in log and "global batch 16 = 8 clips" in log

@@ -2,29 +2,20 @@
 # The defaults of the targets distill_NAME (docs/distill.md). The two phases together are as long as the baseline.
 distill_presets:
   gpu:
-    description: pretrained X-CLIP and DIS flow, for a GPU
+    description: pretrained networks and TV-L1 flow, for a GPU
     # The figures are from docs/results.md.
-    final_note: &compare_with_fit >-
+    final_note: >-
       Compare the student with `flowdistill fit`, which needs no GPU. On three small datasets, `fit` had 92.8% top-1,
-      and the student of the preset `gpu` had 86.7%.
-    model: {name: hub}
-    other_models: finetune
-    pretrained: true
-    frame_format: distill_gpu_256
-    large_frame_format: distill_gpu_256
-    motion: dis_compressed
-    recipe: distill_gpu
-    objective: {label_smoothing: 0.1}
-    protocols: [one_clip]
-  finetune:
-    description: one network for both streams; it replaces gpu for other models or weights
-    final_note: *compare_with_fit
-    model: {name: torchvision/r2plus1d_18}
-    pretrained: true
+      and a student with I3D, in a reduced version of this preset, had 83.4%.
+    model: {name: i3d}
+    # The teacher starts from DeepMind's flow weights. Both get the input that these weights were trained on: 64 frames
+    # of 224 × 224 pixels at 25 fps, and the flow `tvl1`. They are evaluated on whole videos.
+    init_from: deepmind/i3d_rgb_imagenet
+    # The frame rate, the flow, the clips and the protocol below apply to weights that do not record their own.
     frame_format: distill_gpu
     large_frame_format: distill_gpu_256
     motion: tvl1_compressed
-    recipe: distill_finetune
+    recipe: distill_gpu
     objective: {label_smoothing: 0.1}
     protocols: [ten_clips]
   small:
@@ -32,7 +23,7 @@ distill_presets:
     notes:
       - These small networks show what distillation changes. For the best accuracy on a CPU, use `flowdistill fit`.
     model: {name: motion_net_small}
-    pretrained: false
+    init_from: random
     frame_format: distill_small
     large_frame_format: distill_small_256
     motion: dis_pairs

@@ -2,7 +2,7 @@
 motions:
   # I3D, S3D-G and D3D use OpenCV's DualTVL1 with its default parameters, and clip the flow to ±20 px.
   tvl1: {method: tvl1, frame_offset: 1, bound: 20.0, jpeg_quality: 95}
-  # For the preset `finetune`. `tvl1` rounds motion below 0.08 px to zero, and this only below 0.004 px.
+  # For teachers without flow weights. `tvl1` rounds motion below 0.08 px to zero, and this only below 0.004 px.
   tvl1_compressed: {method: tvl1, compress: 0.05, bound: 20.0}
   # RAFT in place of TV-L1, between the same frames and with the same bound.
   raft: {method: raft, frame_offset: 1, bound: 20.0, jpeg_quality: 95}
@@ -10,7 +10,7 @@ motions:
   farneback: {method: farneback, frame_offset: 1, bound: 20.0, jpeg_quality: 95}
   # For two-phase distillation on frame pairs, as in `demo`.
   dis_pairs: {method: dis, frame_offset: 2, subtract_median: true, compress: 0.05, bound: 16.0}
-  # For the preset `gpu` and the motion encoder, which learns from gradients that are sensitive to JPEG artifacts.
+  # For the motion encoder, which learns from gradients that are sensitive to JPEG artifacts.
   dis_compressed: {method: dis, subtract_median: true, compress: 0.05, bound: 16.0, jpeg_quality: 100}
   # For 64 px videos with small motions. A bound of 8 px reduces the quantization error. These parameters take a fifth
   # of the time of the defaults, and are equally accurate on the synthetic videos.

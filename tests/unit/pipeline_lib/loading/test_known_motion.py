@@ -31,8 +31,7 @@ from pipeline_lib.video.in_memory import JpegVideo
 WORKFLOW = Path(__file__).parents[4] / "workflow"
 CPU = torch.device("cpu")
 RATES = [4, 10, 15, 24, 25, 29.97, 50, 60, 100]
-# In the presets `small` and `finetune`, a frame pair or two consecutive frames of a clip are 1/15 s apart, in which
-# this is one pixel. The preset `gpu` spreads its frames over the whole video instead.
+# In both presets' recipes, a frame pair or two consecutive frames of a clip are 1/15 s apart, in which this is one pixel.
 PIXELS_PER_SECOND = 15
 
 
@@ -70,7 +69,7 @@ def wave_positions(video: JpegVideo, requests: list[ClipRequest]) -> np.ndarray:
     return -np.angle(np.fft.rfft(rows)[..., 1]) * 64 / (2 * np.pi)
 
 
-@pytest.mark.parametrize("preset", ["small", "finetune"])
+@pytest.mark.parametrize("preset", ["small", "gpu"])
 @pytest.mark.parametrize("fps", RATES)
 def test_rgb_clips_move_at_the_true_speed(preset: str, fps: float) -> None:
     frame_format, _, sampling = settings(preset)
@@ -96,7 +95,7 @@ def test_interpolation_never_blends_across_the_end_of_a_video(pad_mode: str, end
     np.testing.assert_allclose(positions[::-1] if reverse else positions, [2, 3.2, 4.4, *end], atol=0.05)
 
 
-@pytest.mark.parametrize("preset", ["small", pytest.param("finetune", marks=pytest.mark.slow)])
+@pytest.mark.parametrize("preset", ["small", pytest.param("gpu", marks=pytest.mark.slow)])
 @pytest.mark.parametrize("fps", RATES)
 def test_flow_has_the_true_speed_after_a_zoom_and_a_flip(preset: str, fps: float) -> None:
     frame_format, motion, sampling = settings(preset)
@@ -127,7 +126,7 @@ def test_resizing_compressed_flow_equals_compressing_resized_flow(flow: tuple, s
     np.testing.assert_allclose(actual.flatten(), expected.flatten(), atol=0.51 / 127)
 
 
-@pytest.mark.parametrize("preset", ["small", "gpu", "finetune"])
+@pytest.mark.parametrize("preset", ["small", "gpu"])
 def test_small_motion_survives_quantization(preset: str) -> None:
     quantization = replace(Quantization.of(settings(preset)[1]), subtract_median=False)
     stored = quantization.quantize(torch.full((2, 1, 1), 0.02))
@@ -142,7 +141,7 @@ def test_the_flow_of_a_slow_video_comes_from_the_frames_that_the_student_sees() 
 
 @pytest.mark.parametrize(("fps", "step"), [(25, 1), (29.97, 2), (50, 3)])
 def test_files_streams_and_arrays_keep_the_same_evenly_spaced_frames(tmp_path: Path, fps: float, step: int) -> None:
-    frame_format = settings("finetune")[0]
+    frame_format = settings("gpu")[0]
     frames = moving(texture(), fps)
     path = tmp_path / "video.mkv"
     options = f"-v error -f rawvideo -pix_fmt rgb24 -s 64x64 -r {fps} -i - -c:v ffv1".split()

@@ -56,7 +56,7 @@ def test_a_dataset_needs_no_settings_to_get_the_papers_comparison(plan_with):
     assert [replicate.split for replicate in plan.replicates(student.experiment)] == [1, 2, 3]
 
 
-@pytest.mark.parametrize("preset", ["small", "gpu", "finetune"])
+@pytest.mark.parametrize("preset", ["small", "gpu"])
 @pytest.mark.parametrize(
     "overrides", [{}, {"epochs": 7, "global_batch_size": 8}, {"steps": 1000}, {"epochs": 500, "min_steps": 0}]
 )
@@ -92,7 +92,7 @@ def test_the_control_is_the_default_student_without_flow_and_with_all_its_steps(
     assert totals[0] == pytest.approx(totals[1], abs=2)
 
 
-@pytest.mark.parametrize("preset", ["small", "gpu", "finetune"])
+@pytest.mark.parametrize("preset", ["small", "gpu"])
 def test_the_settings_that_describe_the_data_reach_every_member_of_the_student(plan_with, preset):
     overrides = {"class_balanced": True, "sampling": {"flip": False}}
     plan = plan_with({"preset": preset, "overrides": overrides, "objective": {"label_smoothing": 0.3}})
@@ -103,7 +103,7 @@ def test_the_settings_that_describe_the_data_reach_every_member_of_the_student(p
 
 @pytest.mark.parametrize("protocol", ["ten_clips", "thirty_views_128", "ten_clips_32f", "all_frames", "whole_video"])
 def test_the_motion_models_keep_their_own_views_beside_any_baseline(plan_with, protocol):
-    plan = plan_with({"preset": "finetune", "protocols": [protocol], "subset": "test"})
+    plan = plan_with({"preset": "gpu", "protocols": [protocol], "subset": "test"})
     members = plan.replicate(f"{TARGET}_student").members
     for member, views in zip(members, (protocol, "twelve_views", "one_clip"), strict=True):
         expected = plan.configuration.protocols[views].model_copy(update={"subset": "test"})
@@ -124,7 +124,7 @@ def test_further_rows_and_seeds_change_none_of_the_existing_trainings(plan_with)
     assert len(after) == 12 and before.items() <= after.items()
 
 
-@pytest.mark.parametrize("preset", ["small", "gpu", "finetune"])
+@pytest.mark.parametrize("preset", ["small", "gpu"])
 @pytest.mark.parametrize(
     "model", ["motion_net_large", "torchvision/mc3_18", "s3dg_slim", "r2d_18", "torchvision/mvit_v2_s"]
 )
@@ -146,47 +146,39 @@ def test_every_model_can_be_compared_on_the_test_subset(plan_with):
     assert [protocol.subset for protocol in protocols] == 7 * ["test"]
 
 
-def test_the_gpu_preset_distills_a_small_teacher_that_was_trained_on_its_students_frames(plan_with):
-    overrides = {"epochs": 3, "sampling": {"flip": False}}
-    plan = plan_with({"preset": "gpu", "overrides": overrides, "motion_overrides": {"epochs": 20}})
+def test_the_gpu_preset_is_the_papers_method_on_deepminds_i3d(plan_with):
+    plan = plan_with({"preset": "gpu"})
     student = plan.replicate(plan.distilled_models(TARGET)["d3d"])
-    teacher = student.teacher
-    assert (student.model.name, teacher.model.name) == ("hub", "motion_net_small")
-    assert teacher.trained.frame_format == student.trained.frame_format
-    for sampling in (student.recipe.sampling, teacher.recipe.sampling):
-        assert (sampling.spacing, sampling.num_frames, sampling.flip) == ("segments", 8, False)
-
-    # The teacher starts from random weights, so the short schedule and the freezing of fine-tuning would not suit it.
-    assert (teacher.recipe.epochs, teacher.recipe.freeze_until) == (10, None)
-    assert student.recipe.epochs == 3 and student.recipe.freeze_until
-
-
-@pytest.mark.parametrize(
-    "settings",
-    [
-        {"model": {"name": "i3d"}},
-        {"model": {"name": "hub", "options": {"backbone": "facebook/dinov2-small"}}},
-        {"init_from": "random"},
-        {"init_from": "deepmind/i3d_rgb_scratch"},
-    ],
-)
-@pytest.mark.parametrize("preset", ["gpu", "auto"])
-def test_the_recipe_that_was_tuned_for_xclip_reaches_no_other_network(plan_with, preset, settings):
-    plan = plan_with(settings | {"preset": preset}, on_gpu_cluster=True)
-    assert plan.configuration.distillations["mine"].preset == "finetune"
-    assert plan.replicate(f"{TARGET}_baseline").recipe.freeze_until is None
+    baseline = plan.replicate(f"{TARGET}_baseline")
+    assert student.first_weights == baseline.first_weights == "imported/deepmind/i3d_rgb_imagenet"
+    assert student.teacher.first_weights == "imported/deepmind/i3d_flow_imagenet"
+    assert student.teacher.training.motion_kind == plan.configuration.motions["tvl1"]
+    for role in ("baseline", "teacher", "d3d_distill_weight_1"):
+        replicate = plan.replicate(f"{TARGET}_{role}")
+        assert input_of(plan, role) == (25, 64, 224, 256)
+        assert (replicate.model.name, replicate.recipe.freeze_until) == ("i3d", None)
+        assert replicate.training.protocol.num_clips == "all_frames"
 
 
-def test_naming_the_presets_own_network_changes_nothing(plan_with):
-    assert identities(plan_with({"model": {"name": "hub"}})) == identities(plan_with({"preset": "gpu"}))
+@pytest.mark.parametrize("settings", [{"model": {"name": "i3d"}}, {"init_from": "deepmind/i3d_rgb_imagenet"}])
+def test_naming_the_presets_own_network_changes_nothing(plan_with, settings):
+    assert identities(plan_with(settings)) == identities(plan_with({"preset": "gpu"}))
 
 
-def test_the_preset_finetune_starts_both_streams_from_kinetics(plan_with):
-    plan = plan_with({"preset": "finetune"})
-    starts = {
-        plan.replicate(plan.distilled_models(TARGET)[name]).first_weights for name in ("teacher", "baseline", "d3d")
-    }
+def test_another_network_starts_both_streams_from_its_own_weights(plan_with):
+    plan = plan_with({"model": {"name": "torchvision/r2plus1d_18"}})
+    models = plan.distilled_models(TARGET)
+    starts = {plan.replicate(models[name]).first_weights for name in ("teacher", "baseline", "d3d")}
     assert starts == {"imported/torchvision/r2plus1d_18"}
+
+
+def test_a_network_that_takes_only_rgb_keeps_the_presets_teacher(plan_with):
+    plan = plan_with({"model": {"name": "hub"}, "overrides": {"freeze_until": "stage4"}})
+    student = plan.replicate(plan.distilled_models(TARGET)["d3d"])
+    assert (student.model.name, student.recipe.freeze_until, student.recipe.sampling.crop) == ("hub", "stage4", 224)
+    assert student.teacher.first_weights == "imported/deepmind/i3d_flow_imagenet"
+    assert student.teacher.recipe.sampling == student.recipe.sampling
+    assert not flow_warnings_of(plan)
 
 
 def input_of(plan: Plan, role: str) -> tuple[float, int, int, int]:
@@ -202,7 +194,7 @@ def flow_warnings_of(plan: Plan) -> list[str]:
     return list(flow_warnings(plan.replicates(*plan.experiments_of(TARGET))))
 
 
-@pytest.mark.parametrize("preset", ["small", "gpu", "finetune"])
+@pytest.mark.parametrize("preset", ["small", "gpu"])
 @pytest.mark.parametrize(
     ("weights", "expected", "num_clips"),
     [
@@ -294,7 +286,7 @@ def test_a_third_party_file_follows_the_published_weights_of_its_network(plan_wi
     plan = plan_with({"preset": "gpu", "model": {"name": "i3d"}, "init_from": str(tmp_path)})
     assert input_of(plan, "baseline") == (25, 64, 224, 256)
 
-    default = plan_with({"preset": "finetune"})
+    default = plan_with({"preset": "gpu"})
     from_file = plan_with({"preset": "gpu", "init_from": str(tmp_path)})
     assert input_of(from_file, "baseline") == input_of(default, "baseline")
 

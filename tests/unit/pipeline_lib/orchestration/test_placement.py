@@ -23,7 +23,7 @@ from pipeline_lib.utils.errors import UserError
 def plan(repository, tmp_path_factory) -> Plan:
     """Plan every shipped experiment, and each preset on a dataset of its name."""
     folder = str(tmp_path_factory.mktemp("videos"))
-    datasets = {name: {"format": "folder", "videos": [folder]} for name in ("gpu", "finetune", "small")}
+    datasets = {name: {"format": "folder", "videos": [folder]} for name in ("gpu", "small")}
     distillations = {name: {"preset": name, "controls": True} for name in datasets}
     return load_plan(repository, changes={"datasets": datasets, "distillations": distillations})
 
@@ -62,7 +62,7 @@ def test_every_experiment_keeps_its_batches_on_the_gpus_that_are_requested_and_e
     assert {"d3d_k400", "modist_k400", "distill_gpu_teacher", "distill_small_teacher"} <= set(names)
     for replicate in map(plan.replicate, names):
         recipe = replicate.recipe
-        rule = replicate.trained.stage
+        rule = replicate.rule
         request = resources.request(rule, resources.limit(rule).place(recipe))
         per_node = int(request["gres"].removeprefix("gpu:"))
         assert per_node <= gpus and request.get("nodes", 1) <= nodes

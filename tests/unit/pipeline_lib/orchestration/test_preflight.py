@@ -114,7 +114,7 @@ def test_the_summary_names_the_teacher_of_a_hub_model(tmp_path: Path) -> None:
     assert main(reruns.arguments("manifests/mine/summary.json", "run-test", 1)) == 0
 
     summary = describe_distillation(reruns, "mine")
-    assert re.search(r"teacher.*r2plus1d_18", summary) and re.search(r"Time: +about", summary)
+    assert re.search(r"teacher.*i3d", summary) and re.search(r"Time: +about", summary)
 
 
 @pytest.mark.slow
