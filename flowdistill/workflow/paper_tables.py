@@ -1,5 +1,7 @@
 """Summarize the contents of a table from a paper, and what is still needed to reproduce it."""
 
+from contextlib import suppress
+
 from pipeline_lib.config.data import missing_data
 from pipeline_lib.config.experiments import IMPORTED
 from pipeline_lib.config.paper_tables import METRICS, PaperTable
@@ -9,10 +11,15 @@ from pipeline_lib.planning.replicate import with_sources
 from pipeline_lib.utils.errors import UserError
 
 
+def _experiments(plan: Plan, name: str) -> list[str]:
+    """Return the experiments that a table's target runs. A table of diagrams has no target."""
+    return plan.experiments_of(name) if name in plan.targets else []
+
+
 def missing(plan: Plan, name: str) -> dict[str, str]:
     """Find the datasets and pretrained weights that a table still needs, as short names keyed by description."""
     try:
-        replicates = with_sources(plan.replicates(*plan.configuration.tables[name].experiments))
+        replicates = with_sources(plan.replicates(*_experiments(plan, name)))
     except UserError as error:
         return {str(error): "a config change"}
     needs = {}
@@ -38,12 +45,13 @@ def counted(table: PaperTable) -> str:
 
 def released_coverage(plan: Plan, name: str) -> str:
     """Summarize the rows of a table that ``use_released: true`` runs, or return "" if none uses a checkpoint."""
-    table = plan.released.configuration.tables[name]
-    try:
-        return counted(table).partition(",")[0] if plan.released.released_weights(*table.experiments) else ""
-    except UserError:
-        # `missing` reports the error.
-        return ""
+    experiments = _experiments(plan.released, name)
+    # `missing` reports any error in the configuration.
+    with suppress(UserError):
+        if plan.released.released_weights(*experiments):
+            rows = [row for row in plan.configuration.tables[name].rows if row.ours]
+            return f"{sum(not set(row.ours).isdisjoint(experiments) for row in rows)} of {len(rows)} rows"
+    return ""
 
 
 def metric_names(table: PaperTable) -> str:

@@ -32,7 +32,13 @@ from pipeline_lib.orchestration.checks.config_references import ancestors, check
 from pipeline_lib.orchestration.checks.pretrained import check_starts
 from pipeline_lib.orchestration.fidelity import as_published, differences
 from pipeline_lib.orchestration.load_config import CONFIGURATION_FILE, find_project, load
-from pipeline_lib.orchestration.released import checkpoints_in_use, is_left_out, left_out_note, with_released
+from pipeline_lib.orchestration.released import (
+    checkpoints_in_use,
+    is_left_out,
+    left_out_note,
+    with_released,
+    without_left_out,
+)
 from pipeline_lib.orchestration.sharding import with_shards
 from pipeline_lib.planning.replicate import Replicate, with_sources
 from pipeline_lib.utils.errors import UserError, nearest
@@ -82,7 +88,7 @@ class Plan:
         self.shared_store = Layout(Path(configuration.shared_store)) if configuration.shared_store else None
         self.configuration = with_shards(configuration, list(filter(None, [self.layout, self.shared_store])))
         self._given = configuration
-        self.targets = configuration.named()
+        self.targets = {name: without_left_out(target, configuration) for name, target in configuration.named().items()}
         self._replicates: dict[str, list[Replicate]] = {}
         self.sources = sources
         self.base = base

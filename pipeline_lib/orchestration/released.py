@@ -9,7 +9,6 @@ from typing import Any
 
 from pipeline_lib.config.experiments import Experiment, ReleasedCheckpoint, Target
 from pipeline_lib.config.objectives import Classification
-from pipeline_lib.config.paper_tables import PaperTable, TableRow
 from pipeline_lib.config.root import Config
 from pipeline_lib.config.training import merged
 from pipeline_lib.orchestration.checks.config_references import ancestors
@@ -28,10 +27,7 @@ def checkpoints_in_use(config: Config) -> dict[str, ReleasedCheckpoint]:
 
 
 def with_released(config: Config) -> Config:
-    """Return a copy of a validated configuration in which the selected checkpoints replace their experiments.
-
-    With ``use_released: true``, the targets and tables also lose the experiments that still need a pretraining.
-    """
+    """Return a copy of a validated configuration in which the selected checkpoints replace their experiments."""
     checkpoints = checkpoints_in_use(config)
     experiments = dict(config.experiments)
     for name, entry in config.experiments.items():
@@ -41,12 +37,20 @@ def with_released(config: Config) -> Config:
             starts = {"init_from": entry.init_from, "flow_init_from": entry.flow_init_from}
             changes = {key: checkpoints[start].weights for key, start in starts.items() if start in checkpoints}
             experiments[name] = entry.model_copy(update=changes)
-    config = config.model_copy(update={"experiments": experiments})
+    return config.model_copy(update={"experiments": experiments})
 
-    left_out = {name for name in experiments if is_left_out(config, name)}
-    tables = {name: _table_without(table, left_out) for name, table in config.tables.items()}
-    targets = {name: _target_without(target, left_out) for name, target in config.targets.items()}
-    return config.model_copy(update={"tables": tables, "targets": targets})
+
+def without_left_out(target: Target, config: Config) -> Target:
+    """Remove the experiments that still need a pretraining from a target, and name them in its notes."""
+    left_out = [name for name in target.experiments if is_left_out(config, name)]
+    if not left_out:
+        return target
+    changes = {
+        "experiments": [name for name in target.experiments if name not in left_out],
+        "compare": [pair for pair in target.compare if set(pair).isdisjoint(left_out)],
+        "notes": [*target.notes, left_out_note(left_out)],
+    }
+    return target.model_copy(update=changes)
 
 
 def is_left_out(config: Config, name: str) -> bool:
@@ -86,42 +90,3 @@ def _without_training(experiment: Experiment, checkpoint: ReleasedCheckpoint, co
     if config.use_released is True and validation in config.datasets:
         changes["dataset"] = validation
     return experiment.model_copy(update=changes)
-
-
-def _pairs_without(pairs: list[tuple[str, str]], left_out: set[str]) -> list[tuple[str, str]]:
-    return [pair for pair in pairs if left_out.isdisjoint(pair)]
-
-
-def _target_without(target: Target, left_out: set[str]) -> Target:
-    removed = [name for name in target.experiments if name in left_out]
-    if not removed:
-        return target
-    changes = {
-        "experiments": [name for name in target.experiments if name not in left_out],
-        "compare": _pairs_without(target.compare, left_out),
-        "notes": [*target.notes, left_out_note(removed)],
-    }
-    return target.model_copy(update=changes)
-
-
-def _table_without(table: PaperTable, left_out: set[str]) -> PaperTable:
-    removed = [name for name in table.experiments if name in left_out]
-    if not removed:
-        return table
-    changes = {
-        "rows": [_row_without(row, left_out) for row in table.rows],
-        "compare": _pairs_without(table.compare, left_out),
-        "notes": [*table.notes, left_out_note(removed)],
-    }
-    return table.model_copy(update=changes)
-
-
-def _row_without(row: TableRow, left_out: set[str]) -> TableRow:
-    if left_out.isdisjoint(row.ours):
-        return row
-    experiment = None if row.experiment in left_out else row.experiment
-    experiments = {column: name for column, name in row.experiments.items() if name not in left_out}
-    changes: dict[str, Any] = {"experiment": experiment, "experiments": experiments, "command": None}
-    if left_out.issuperset(row.ours):
-        changes["not_yet"] = "`use_released` has no checkpoint for it"
-    return row.model_copy(update=changes)

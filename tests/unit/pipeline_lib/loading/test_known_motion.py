@@ -31,7 +31,7 @@ from pipeline_lib.video.in_memory import JpegVideo
 WORKFLOW = Path(__file__).parents[4] / "workflow"
 CPU = torch.device("cpu")
 RATES = [4, 10, 15, 24, 25, 29.97, 50, 60, 100]
-# In both presets' recipes, a frame pair or two consecutive frames of a clip are 1/15 s apart, in which this is one pixel.
+# In both presets' recipes, a frame pair or two consecutive frames are 1/15 s apart, in which this is one pixel.
 PIXELS_PER_SECOND = 15
 
 

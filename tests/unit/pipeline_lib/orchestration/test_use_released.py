@@ -71,25 +71,28 @@ def test_an_experiment_needs_only_its_own_dataset(
 
 
 @pytest.mark.slow
-def test_no_table_pretrains_and_each_names_what_it_leaves_out(plan: Plan, planned: Any) -> None:
-    full_tables = planned().configuration.tables
-    for name, table in plan.configuration.tables.items():
-        for experiment in set(full_tables[name].experiments) - set(table.experiments):
-            assert experiment in table.notes[-1]
-        if not table.experiments:
+def test_no_table_pretrains_and_each_names_what_it_leaves_out(plan: Plan) -> None:
+    tables = {name: table for name, table in plan.configuration.tables.items() if table.experiments}
+    for name, table in tables.items():
+        experiments = plan.experiments_of(name)
+        for experiment in set(table.experiments) - set(experiments):
+            assert experiment in plan.targets[name].notes[-1]
+        if not experiments:
             continue
         assert "sports1m" not in plan.datasets_behind(name)
-        for replicate in with_sources(plan.replicates(*table.experiments)):
+        for replicate in with_sources(plan.replicates(*experiments)):
             if isinstance(replicate.entry, Experiment) and "kinetics" in replicate.dataset and replicate.recipe.steps:
                 assert replicate.objective.name == "flow_regression" and plan.released_weights(replicate.experiment)
 
     for name in ("d3d_table1", "d3d_table2", "d3d_table4", "d3d_table5", "d3d_figure4"):
-        assert plan.configuration.tables[name] == full_tables[name]
+        assert plan.experiments_of(name) == tables[name].experiments
     assert plan.experiments_of("s3dg_table5") == ["i3d_ucf101", "i3d_hmdb51"]
     assert {"modist_ucf101_linear", "modist_hmdb51_full"} <= set(plan.experiments_of("modist_table2"))
 
 
-@pytest.mark.parametrize("name", ["s3dg_ucf101", "d3d_conv2c_k400", "modist_k400", "distill_transformers_k400"])
+@pytest.mark.parametrize(
+    "name", ["s3dg_ucf101", "d3d_conv2c_k400", "modist_k400", "distill_transformers_k400", "modist_table3b"]
+)
 def test_a_request_that_needs_a_pretraining_is_refused(plan: Plan, name: str) -> None:
     with pytest.raises(UserError, match="use_released"):
         plan.datasets_behind(name)
