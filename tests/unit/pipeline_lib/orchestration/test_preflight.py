@@ -91,7 +91,7 @@ def test_the_minimum_number_of_steps_counts_toward_the_time_on_a_cpu(monkeypatch
 
 def test_the_estimate_is_for_the_gpu_and_the_disk_of_this_machine(monkeypatch: pytest.MonkeyPatch) -> None:
     pretend_gpus(Path.cwd(), monkeypatch, "0, GPU-a", name="Tesla T4", bandwidth=320)
-    reruns = fine_tuning()
+    reruns = fine_tuning(sampling={"num_frames": 64})
     cost = remaining_cost(reruns)
     assert 0.75 < cost.hours[0] < cost.hours[1] < 5 and "Tesla T4" in cost.assumption
     for name in ("H100", "Tesla T4"):
