@@ -265,8 +265,8 @@ class Batch:
 
     def run(self, shards: Sequence[str], worker: Worker) -> None:
         """Process shards in the current process, resuming each shard where an earlier attempt stopped."""
-        total = sum(len(self.videos(shard)) for shard in shards)
-        with Progress("inference", total, "videos") as progress:
+        clips = [clip for shard in shards for clip in self.videos(shard)]
+        with Progress("inference", len(clips), "segments" if any(map(span_of, clips)) else "videos") as progress:
             for shard in shards:
                 with artifact_lock(self.folder / shard), Journal(self.folder / shard, self.folder.name) as journal:
                     progress.advance(journal.resumed)
