@@ -104,6 +104,8 @@ class ClipScorer(Scorer):
         stored = batch.stored()
         self._records = {id: stored[self._clip(id)].read() for id in ids}
         for id, record in self._records.items():
+            if record.start is not None:
+                self.flagged.unit = "segment"
             self.flagged.add(id, record.warning, record.unfamiliar)
         return {id: record.problem for id, record in self._records.items() if record.problem}
 

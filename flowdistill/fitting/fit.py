@@ -31,8 +31,10 @@ from flowdistill.runs.spec import FitSpec
 from flowdistill.runs.trust import approve_plugins
 from pipeline_lib.artifacts.layout import MANIFEST
 from pipeline_lib.artifacts.tables import read_table
+from pipeline_lib.datasets.schema import TEST
 from pipeline_lib.manifest.summarize import findings_text, one_line, read_findings, with_details_command
 from pipeline_lib.utils import cpu
+from pipeline_lib.utils.errors import UserError
 
 logger = logging.getLogger(__name__)
 
@@ -128,6 +130,7 @@ def fit(
 
         label_kind = _choose_kind(options)
         labeled = label_kind.read_labels(options)
+        _check_trainable(labeled)
         spec = make_spec(run.scratch or run.name, options, labeled, num_cores)
         messages.show_checks(labeled, spec, dry_run)
 
@@ -158,6 +161,13 @@ def _choose_kind(options: FitOptions) -> LabelKind:
     from flowdistill.fitting.clips import CLIPS
 
     return CLIPS
+
+
+def _check_trainable(labels: Labels) -> None:
+    if {video.subsets[0] for video in labels.videos if video.labels} in ({"validation"}, {TEST}):
+        raise UserError(
+            "All labeled videos are held out. Add training videos, or ignore their subsets with `--columns subset=`."
+        )
 
 
 def _as_list(values: str | Path | Sequence[object] | None) -> list[str] | None:

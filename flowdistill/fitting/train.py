@@ -18,7 +18,6 @@ from flowdistill.runs.options import FitOptions
 from flowdistill.runs.spec import BACKBONE_ALIASES, FitSpec
 from pipeline_lib.config.data import FrameFormat
 from pipeline_lib.config.registry import PLUGINS
-from pipeline_lib.datasets.schema import TEST
 from pipeline_lib.utils.errors import UserError, nearest
 from pipeline_lib.utils.gpu import usable_gpus
 
@@ -53,11 +52,6 @@ def make_spec(run: Path, options: FitOptions, labels: Labels, num_cores: int) ->
     """
     if labels.dataset.probe == "none":
         raise UserError("config.yaml: dataset.probe cannot be `none`, since videos are identified by their content.")
-    if {video.subsets[0] for video in labels.videos if video.labels} in ({"validation"}, {TEST}):
-        raise UserError(
-            f"All labeled videos in {options.labels} are held out. Add training videos, or ignore the subsets of a "
-            "table with `--columns subset=`."
-        )
 
     layout = RunLayout(run.resolve())
     short_side = options.short_side or labels.short_side

@@ -17,6 +17,7 @@ from small_fit import square_frames, write_video
 from flowdistill.__main__ import main
 from flowdistill.cli.batch import expand_clips
 from flowdistill.cli.distill import check_labels
+from flowdistill.fitting.clip_scorer import ClipScorer
 from flowdistill.fitting.labels.reading import Labels, read_labels
 from flowdistill.runs.distill_folder import DATASET, DistillFolder
 from flowdistill.runs.options import FitOptions
@@ -72,14 +73,14 @@ class Layout:
 
     def write(self, root: Path) -> list[Path]:
         """Write empty videos and their lists, and return the lists."""
-        header = {"table": ["path,label"], "numbered": [], "kinetics": ["label,youtube_id,time_start,time_end"]}
+        header = {"table": ["path,label"], "numbered": [], "kinetics": ["label,youtube_id,time_start,time_end,split"]}
         lists: dict[Path, list[str]] = {}
         for file, (label, subset) in self.videos(root).items():
             touch(file)
             rows = {
                 "table": f"{self.spell(file, root)},{label}",
                 "numbered": f"{self.spell(file, root)} {CLASSES.index(label)}",
-                "kinetics": f"{label},{file.name[:11]},20,21",
+                "kinetics": f"{label},{file.name[:11]},20,21,{subset}",
             }
             path = root / self.table_folder / ((self.list_name or "labels").format(subset) + self.suffix)
             lists.setdefault(path, list(header[self.form])).append(rows[self.form])
@@ -114,6 +115,11 @@ def fit_labels(paths: Sequence[Path]) -> Labels:
     return read_labels(FitOptions(labels=str(paths[0]), more_labels=list(map(str, paths[1:])), kind="clips"))
 
 
+def read_as_evaluate(lists: list[Path]) -> dict[Path, tuple[str, str]]:
+    options = FitOptions(labels=str(lists[0]), more_labels=list(map(str, lists[1:])))
+    return as_labels(ClipScorer.read_labels(options).videos)
+
+
 def read_as_fit(lists: list[Path]) -> dict[Path, tuple[str, str]]:
     return as_labels(fit_labels(lists).videos)
 
@@ -143,7 +149,7 @@ def test_all_commands_read_the_listed_videos_and_labels(layout: Layout) -> None:
         root = Path(name).resolve() / "project"
         lists = layout.write(root)
         expected = expected_labels(layout, root)
-        assert read_as_fit(lists) == read_as_distill(lists) == expected
+        assert read_as_fit(lists) == read_as_distill(lists) == read_as_evaluate(lists) == expected
         assert read_as_predict(lists) == expected.keys()
 
 
@@ -162,18 +168,18 @@ def test_no_command_takes_a_namesake_for_a_missing_video(layout: Layout, row: in
 
         if layout.form == "kinetics":
             # No copy of Kinetics is complete, so the data checks only warn.
-            assert read_as_fit(lists) == read_as_distill(lists) == expected
+            assert read_as_fit(lists) == read_as_distill(lists) == read_as_evaluate(lists) == expected
             assert read_as_predict(lists) == expected.keys()
             return
 
         if namesake:
             touch(root / namesake.format(label=label, name=lost.name, stem=lost.stem))
         errors = []
-        for read in (read_as_fit, read_as_distill):
+        for read in (read_as_fit, read_as_evaluate, read_as_distill):
             with pytest.raises(UserError, match=lost.name) as error:
                 read(lists)
             errors.append(str(error.value))
-        assert errors[0] == errors[1]
+        assert len(set(errors)) == 1
         assert not any(file.name in errors[0] for file in expected)
         assert read_as_predict(lists) == expected.keys()
 
@@ -204,7 +210,7 @@ def test_all_commands_refuse_a_faulty_table_with_the_same_message(lines: list[st
         touch(tmp_path / day / "twice.mp4")
 
     errors = set()
-    for read in (read_as_fit, read_as_distill, read_as_predict):
+    for read in (read_as_fit, read_as_evaluate, read_as_distill, read_as_predict):
         with pytest.raises(UserError) as error:
             read([table])
         # `distill` adds a line that translates the options of `fit` into its keys.
@@ -216,7 +222,7 @@ def test_all_commands_refuse_a_faulty_table_with_the_same_message(lines: list[st
 def test_several_lists_must_say_which_subset_they_are(names: tuple[str, str], tmp_path: Path) -> None:
     (table,) = Layout().write(tmp_path)
     lists = [Path(shutil.copy(table, touch(tmp_path / name))) for name in names]
-    for read in (read_as_fit, read_as_distill):
+    for read in (read_as_fit, read_as_evaluate, read_as_distill):
         with pytest.raises(UserError, match="one list per subset"):
             read(lists)
 
@@ -255,6 +261,11 @@ def test_the_real_commands_agree(layout: Layout, tmp_path: Path, monkeypatch: py
     for command in ("predict", "features"):
         assert main([command, "run", validation, "-o", f"{command}.csv"]) == 0
         assert set(videos(pd.read_csv(f"{command}.csv"))) == held_out.keys()
+
+    for number, lists in enumerate([[train, validation], [validation]]):
+        assert main(["evaluate", "run", *lists, "-o", f"scores{number}"]) == 0
+        table = pd.read_csv(f"scores{number}/evaluation.csv")
+        assert dict(zip(videos(table, f"scores{number}"), table["label"], strict=True)) == held_out
 
     assert main(["distill", train, validation, "-o", "d3d", "--cores", "1", "--until", "manifest"]) == 0
     rows = pd.read_parquet("d3d/output/manifests/mine/manifest.parquet").itertuples()
