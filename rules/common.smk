@@ -12,6 +12,7 @@ from itertools import chain
 from pathlib import Path
 
 from pipeline_lib.config.data import MissingDataError, check_data
+from pipeline_lib.orchestration.guard import Guard, describe_kept
 from pipeline_lib.orchestration.jobs import STAGE_RULES, UnknownArtifactError
 from pipeline_lib.orchestration.released import is_left_out
 from pipeline_lib.orchestration.rule_files import rule_names
@@ -247,6 +248,10 @@ def not_loaded(name):
 def file_inputs(wildcards):
     paths = requested_file(wildcards)
     name = RERUNS.jobs.name(paths[0])
+    # Snakemake itself deletes a file that is requested by its path.
+    kept = Guard(PLAN, paths).kept() if FLAGS.action == "delete-all" and paths[0].exists() else {}
+    if kept:
+        raise UserError(describe_kept(kept, "--config"))
     try:
         pending = RERUNS.pending([name])
     except UnknownArtifactError:

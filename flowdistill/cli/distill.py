@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-_ONE_RUN_KEYS = ("trial", "time_limit_minutes", "after_code_edit")
+_ONE_RUN_KEYS = ("trial", "time_limit_minutes", "after_code_edit", "allow_data_loss")
 """The settings that describe one call instead of the experiment, and are therefore not saved."""
 
 
@@ -306,7 +306,7 @@ def _run(folder: "DistillFolder", text: str, settings: list[str], forwarded: lis
     from flowdistill.runs.distill_folder import TARGET, DistillFolder
     from flowdistill.workflow.distill_config import write_config
     from pipeline_lib.config.relative_paths import former_folder, read_config
-    from pipeline_lib.orchestration.reruns import differences
+    from pipeline_lib.orchestration.changes import differences
     from pipeline_lib.orchestration.runtime.flags import combine_list_options
 
     file = folder.config_file

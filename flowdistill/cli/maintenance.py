@@ -143,8 +143,8 @@ def gc(
 ) -> None:
     """Free disk space by removing results that are no longer needed.
 
-    Without --yes, the files are only listed. Anything that an active run uses is kept.
-    Files that a link leads to outside the output folder are never deleted.
+    Without --yes, the files are only listed. Anything that an active run uses is kept, and so is anything that might
+    not be made again. Files that a link leads to outside the output folder are never deleted.
     """
     from flowdistill.runs.distill_folder import FILE_NAME
 
@@ -173,28 +173,18 @@ def _collect_garbage(
 ) -> None:
     from pipeline_lib.artifacts import ledger
     from pipeline_lib.artifacts.locks import artifact_lock
-    from pipeline_lib.orchestration.checks.deleted_videos import may_lack_videos
+    from pipeline_lib.orchestration.guard import Guard, describe_kept
     from pipeline_lib.orchestration.plan import load_plan
     from pipeline_lib.orchestration.reruns import Reruns, unreferenced
     from pipeline_lib.orchestration.runtime.invocations import paths_in_use
 
     common.reject_options("--intermediates", keep=intermediates and keep)
     root = plan.layout.root
-    if not (root / ".jobs").is_dir():
+    if not (root / ".jobs").is_dir() and not (root / "manifests").is_dir():
         raise UserError(f"{root} holds no results of the workflow. Run this where you ran Snakemake, with its config.")
 
     if intermediates:
         paths = sorted(path for folder in ("frames", "motion") for path in root.glob(f"{folder}/*"))
-        reruns = Reruns(plan)
-        datasets = {path.name for path in paths}
-        without_videos = {name for name in datasets if may_lack_videos(reruns, name)}
-        irreplaceable = [path for path in paths if path.name in without_videos]
-        if irreplaceable:
-            paths = [path for path in paths if path not in irreplaceable]
-            print(
-                f"Keeping shards whose videos this configuration does not find: {first_few(irreplaceable)}. "
-                "If another file defines their dataset, name it with --configfile."
-            )
     else:
         plans = [plan, *(load_plan(plan.base.parent, [path], {"output": str(root)}) for path in keep or ())]
         paths = list(unreferenced(plan.layout, [Reruns(plan) for plan in plans]))
@@ -208,6 +198,11 @@ def _collect_garbage(
             )
 
     paths = _inside(root, paths)
+    irreplaceable = Guard(plan, paths).kept()
+    if irreplaceable:
+        print(describe_kept(irreplaceable, "--set"))
+    paths = [path for path in paths if path not in irreplaceable]
+
     labels = {}
     for path in paths:
         # One line for all shards of a folder.

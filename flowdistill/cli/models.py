@@ -25,6 +25,8 @@ def train(
     --set also accepts keys of the experiment, such as recipe.steps=20.
     With --set or --overfit, the model is saved under trials/ in the output folder.
     """
+    from pipeline_lib.orchestration.checks.preflight import checkpoint_problems
+    from pipeline_lib.orchestration.reruns import Reruns
     from pipeline_lib.orchestration.runtime.invocations import registered_command
     from pipeline_lib.stages import train as stage
 
@@ -32,6 +34,11 @@ def train(
         options.experiment, options.project, options.configfiles or (), options.settings or ()
     )
     replicate = options.plan.replicate(name, options.split, options.seed)
+    if replicate.resume_checkpoint is not None:
+        options.plan.keep_checkpoints()
+        for problem in checkpoint_problems(Reruns(options.plan), replicate):
+            raise UserError(problem)
+
     layout = options.layout
     folder = layout.trial if options.settings or overfit else layout.experiment
     output = options.output or folder(options.experiment, replicate.split, replicate.seed)

@@ -2,8 +2,8 @@
 
 A checkpoint is one line of JSON followed by the output of ``torch.save``. The header has the ``step``, the training's
 provenance ``digest``, the ``size`` of the rest, the training time in ``seconds``, and a ``sha256`` of these and the
-rest. It also names the ``run``, as ``{experiment}/{split}-{seed}``, and has the ``structure`` of its state and the
-model's inference ``config``.
+rest. It also names the ``run``, as ``{experiment}/{split}-{seed}``, and has the ``structure`` of its state, the
+training's ``provenance`` and the model's inference ``config``.
 
 A training deletes its older checkpoints, replaces ``best.pt``, and removes the whole folder when it ends. The workflow
 therefore links each checkpoint that it is given into the output folder, and reads only that link.
@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Any
 
 from pipeline_lib.artifacts.atomic import atomic_path
-from pipeline_lib.artifacts.checksums import digest
+from pipeline_lib.artifacts.checksums import digest, has_valid_checksum
 from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.utils.errors import first_few
 from pipeline_lib.utils.safe_load import parse_json
@@ -27,7 +27,7 @@ FOLDER = "checkpoints"
 """The name of the folder in which a training keeps its checkpoints."""
 
 _SIGNATURE = b'{"step":'
-_MAX_HEADER_BYTES = 2**16
+_MAX_HEADER_BYTES = 2**20
 
 
 def checksum(header: Mapping[str, Any], content: bytes | memoryview) -> str:
@@ -53,6 +53,12 @@ def read_header(path: Path) -> dict[str, Any]:
         return dict(parse_json(line)) if line.startswith(_SIGNATURE) else {}
     except (OSError, ValueError):
         return {}
+
+
+def read_provenance(path: Path) -> dict[str, Any]:
+    """Read the provenance in a checkpoint's header. It is empty if it is missing or does not match its checksum."""
+    record = read_header(path).get("provenance", {})
+    return dict(record) if has_valid_checksum(record) else {}
 
 
 def read_verified(path: Path) -> tuple[dict[str, Any], bytes] | None:
@@ -88,7 +94,11 @@ def keep_checkpoint(layout: Layout, path: Path) -> None:
     """Link a file into the output root if it is a checkpoint that its training may delete or replace."""
     header = read_header(path) if path.parent.name == FOLDER else {}
     kept = _kept_path(layout, path)
-    if header and header != read_header(kept):
+    kept_header = read_header(kept)
+    # A run that was resumed from best.pt writes a new one, which must not become its own starting point.
+    resume = read_provenance(path).get("parameters", {}).get("resume") if header else None
+    is_continuation = resume is not None and resume["sha256"] == kept_header.get("sha256")
+    if header and header != kept_header and not is_continuation:
         link_or_copy(path, kept)
 
 

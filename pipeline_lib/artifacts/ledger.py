@@ -6,7 +6,8 @@ them. Hold the artifact's lock while calling the functions that move versions.
 
 A job's *key* is the digest of its parameters, its code and the contents of its inputs. The *ledger* has one file per
 artifact, ``.jobs/{artifact}/state.json``, which maps each finished key to the digests of its result. An entry remains
-when the result is deleted, so deleting a shard does not rerun the jobs that have already read it.
+when the result is deleted, so deleting a shard does not rerun the jobs that have already read it. Shards, weights and
+checkpoints also describe their job in their own provenance, from which a lost entry is recovered.
 
 Snakemake deletes a job's outputs before it starts the job, so a rule never declares a real result as its output.
 It declares an empty *token* file in the ledger instead. The workflow requests the existing ``done-…`` token if the job
@@ -25,6 +26,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from pipeline_lib.artifacts.atomic import write_bytes
+from pipeline_lib.artifacts.checkpoint_files import FOLDER, read_provenance
 from pipeline_lib.artifacts.checksums import (
     CorruptFileError,
     digest,
@@ -34,7 +36,7 @@ from pipeline_lib.artifacts.checksums import (
 )
 from pipeline_lib.artifacts.layout import COMPANIONS, Layout, provenance_beside, shard_names
 from pipeline_lib.artifacts.locks import artifact_lock
-from pipeline_lib.artifacts.provenance import artifact_digest, read_record, require_record
+from pipeline_lib.artifacts.provenance import Record, artifact_digest, read_record, require_record
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.platforms import change_time_ns
 from pipeline_lib.utils.storage import as_path
@@ -148,13 +150,68 @@ class State:
 def read_state(layout: Layout, name: str) -> State:
     """Read an artifact's entry in the ledger.
 
-    A corrupt entry is treated as empty. The job then runs again, finds its finished result and records it.
+    If it is missing or corrupt, it is recovered. Failing that, the job runs again, finds its result and records it.
     """
     path = layout.token(name, "state.json")
-    try:
-        return State(**read_checked_json(path)) if path.is_file() else State()
-    except CorruptFileError:
-        return State()
+    with suppress(CorruptFileError):
+        if path.is_file():
+            return State(**read_checked_json(path))
+    return recover_state(layout.root / name)
+
+
+def recover_state(artifact: Path) -> State:
+    """Build an entry of the ledger from the provenance of an artifact and of its stored versions."""
+    state = State()
+    for path in reversed(_versions(artifact)):
+        record = read_record(path) or {}
+        if "job" not in record:
+            continue
+        job = record["job"]
+        key = digest(job["description"])
+        result = _result(key, artifact_digest(path), record, record.get("files", ()))
+        state.results[key] = State().as_successor(key, result | {"settings": job["settings"]})
+        if path == artifact:
+            state.description = job["description"]
+    return state
+
+
+def _result(key: str, content: str, record: Record, files: Iterable[str]) -> dict[str, Any]:
+    parts = {CONTENT: content, EVERYTHING: digest([key, content])}
+    return {"digest": record["digest"], "parts": parts, "files": list(files), "counts": record.get("counts")}
+
+
+def _versions(artifact: Path) -> list[Path]:
+    """List the path of an artifact, followed by its stored versions from the newest to the oldest."""
+    stored = (artifact.parent / VERSIONS / artifact.name).glob(f"*/{artifact.name}")
+    return [artifact, *sorted(stored, key=lambda path: path.lstat().st_mtime, reverse=True)]
+
+
+def _checkpoint_records(weights: Path) -> list[Record]:
+    """Read the provenance of a training's current and stored checkpoints, if they were made by the workflow."""
+    paths = [*weights.parent.glob(f"{FOLDER}/step_*.pt"), *weights.parent.glob(f"{VERSIONS}/{FOLDER}/*/step_*.pt")]
+    return [record for record in map(read_provenance, paths) if "job" in record]
+
+
+def checkpoint_job(checkpoint: Path) -> dict[str, Any]:
+    """Return the description of the job that wrote a checkpoint. It is empty if no job of the workflow did."""
+    return dict(read_provenance(checkpoint).get("job", {}).get("description", {}))
+
+
+def earlier_jobs(layout: Layout, name: str, include_deleted: bool = True) -> list[dict[str, Any]]:
+    """List the descriptions of a training's finished and unfinished jobs, starting with the current ones."""
+    current, *stored = (read_record(path) or {} for path in _versions(layout.root / name))
+    records = [current, *_checkpoint_records(layout.root / name), *stored]
+    descriptions = [record["job"]["description"] for record in records if "job" in record]
+    latest = read_state(layout, name).description if include_deleted else {}
+    return [*descriptions, latest] if latest else descriptions
+
+
+def has_same_parts(layout: Layout, name: str, record: Record) -> bool:
+    """Return whether the parts of the artifact ``name`` that the job of a provenance record has read are unchanged."""
+    inputs = record.get("job", {}).get("description", {}).get("inputs", {})
+    recorded = {label: value for label, value in inputs.items() if label.startswith(name)}
+    current = {Input(name, part).label: digest([value]) for part, value in read_state(layout, name).parts.items()}
+    return (layout.root / name).exists() and bool(recorded) and recorded.items() <= current.items()
 
 
 def write_state(layout: Layout, name: str, state: State, description: dict[str, Any]) -> None:
@@ -328,10 +385,16 @@ class RunningJob(NamedTuple):
     description: dict[str, Any]
     version: str | None
 
+    @property
+    def provenance(self) -> dict[str, Any]:
+        """The entries from which ``recover_state`` recognizes an expensive result."""
+        if not self.job.is_shard and self.job.stage != "train":
+            return {}
+        settings = describe_settings(self.job, self.description["code"], State(description=self.description))
+        return {"job": {"description": self.description, "settings": digest(settings)}}
+
 
 RUNNING: ContextVar[RunningJob | None] = ContextVar("running", default=None)
-CLAIMANT_FILE = "job.json"
-"""Holds the description of the training that owns the checkpoints, so that a plan can tell whether it would resume."""
 
 
 def version_of_key(layout: Layout, job: Job, description: dict[str, Any]) -> str | None:
@@ -344,13 +407,8 @@ def version_of_key(layout: Layout, job: Job, description: dict[str, Any]) -> str
     if version and (current_digest(artifact) == version or is_stored(artifact, version)):
         return version
 
-    checkpoints = artifact.with_name("checkpoints")
-    for folder in (checkpoints, *artifact.parent.glob(f"{VERSIONS}/{checkpoints.name}/*")):
-        with suppress(UserError, OSError, UnicodeDecodeError):
-            version = (folder / "digest").read_text(encoding="utf-8")
-            if version.isalnum() and digest(read_checked_json(folder / CLAIMANT_FILE)) == key:
-                return version
-    return None
+    records = (record for record in _checkpoint_records(artifact) if digest(record["job"]["description"]) == key)
+    return next((record["digest"] for record in records), None)
 
 
 def claim(folder: Path, digest: str) -> None:
@@ -359,12 +417,14 @@ def claim(folder: Path, digest: str) -> None:
     Work from a different digest is moved to ``.versions``, and earlier work from this digest is moved back.
     """
     marker = folder / "digest"
-    # A power cut can leave the marker empty or zeroed. The work is still usable: it carries its own digests.
+    # A purge or a power cut can destroy the marker. The work is still usable: it carries its own digests.
     current = marker.read_text(errors="replace") if marker.is_file() else ""
+    for checkpoint in folder.glob("*.pt"):
+        current = read_provenance(checkpoint).get("digest", current)
     if current == digest:
         return
-    running = RUNNING.get()
     if current.isalnum():
+        running = RUNNING.get()
         _move(folder, version_folder(folder, current))
         kept = f"The unfinished work is kept in {version_folder(folder, current)}"
         if running is not None and "resume" in running.job.parameters:
@@ -375,8 +435,6 @@ def claim(folder: Path, digest: str) -> None:
                 f"warning: not resuming, because the code, the configuration or an input has changed. {kept}"
             )
     _move(version_folder(folder, digest), folder)
-    if running is not None and running.job.stage == "train":
-        write_checked_json(folder / CLAIMANT_FILE, running.description)
     write_bytes(marker, digest.encode())
 
 
@@ -399,12 +457,13 @@ def begin_forced(layout: Layout, job: Job, description: dict[str, Any]) -> bool:
         result = read_state(layout, job.name).results.get(digest(description))
         if result is None:
             return False
-        if job.stage in UNVERSIONED:
-            check_replaceable(artifact)
-            artifact.unlink(missing_ok=True)
-        else:
+        if job.stage not in UNVERSIONED:
             activate(artifact, result["digest"])
             set_aside(artifact, FORCED)
+        elif job.stage != "manifest":
+            # A manifest is never reused, and must survive a job that fails because its videos are gone.
+            check_replaceable(artifact)
+            artifact.unlink(missing_ok=True)
     return True
 
 
@@ -431,15 +490,14 @@ def record_result(
     with artifact_lock(artifact):
         state = read_state(layout, job.name)
         content = artifact_digest(artifact)
-        parts = {CONTENT: content, EVERYTHING: digest([key, content]), **extra_parts}
-        version = current_digest(artifact)
         files = [name for name in files if (artifact.parent / name).exists()]
-        counts = require_record(artifact).get("counts")
-        result: dict[str, Any] = {"digest": version, "parts": parts, "files": files, "counts": counts}
+        result = _result(key, content, require_record(artifact), files)
+        result["parts"] |= extra_parts
+        version = result["digest"]
         if job.is_shard:
             result["settings"] = digest(describe_settings(job, description["code"], state))
             # A shard starts a new lineage if the same key gives a different result, on purpose or with other videos.
-            parts[LINEAGE] = digest([result["settings"], content])
+            result["parts"][LINEAGE] = digest([result["settings"], content])
             if not is_forced or state.results[key]["parts"][CONTENT] == content:
                 result = state.as_successor(key, result)
         if is_forced:
@@ -511,8 +569,7 @@ def link_shared(layout: Layout, store: Layout, name: str, description: dict[str,
 
 def find_content(artifact: Path, content: str) -> Path | None:
     """Return the current or superseded version of an artifact that has this content digest, or None if it is gone."""
-    versions = sorted((artifact.parent / VERSIONS / artifact.name).glob(f"*/{artifact.name}"))
-    for path in (artifact, *versions):
+    for path in _versions(artifact):
         if read_record(path) and artifact_digest(path) == content:
             return path
     return None

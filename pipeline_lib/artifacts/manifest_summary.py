@@ -1,13 +1,15 @@
 """Read a manifest's ``summary.json``."""
 
 from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field, fields
 from pathlib import Path
 from typing import Any
 
 from pipeline_lib.artifacts.checksums import corruption_named, read_checked_json
-from pipeline_lib.artifacts.layout import Layout
+from pipeline_lib.artifacts.layout import Layout, shard_names
 from pipeline_lib.artifacts.tables import read_table
+from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.suggestions import suggest
 
 
@@ -52,6 +54,24 @@ def read_summary(path: Path) -> ManifestSummary:
     with corruption_named(path, hint):
         names = {entry.name for entry in fields(ManifestSummary)}
         return ManifestSummary(**{key: value for key, value in content.items() if key in names})
+
+
+def shard_lists(layout: Layout, dataset: str) -> list[Path]:
+    """Return the paths of the shard lists that a manifest was written with. Raise ``UserError`` if it has no record."""
+    record = read_checked_json(layout.summary(dataset))["provenance"]
+    return [layout.shard_list(dataset, shard) for shard in shard_names(record["parameters"]["dataset"]["num_shards"])]
+
+
+def find_manifest(dataset: str, *layouts: Layout | None) -> Path | None:
+    """Return the folder of a dataset's manifest in the first of these output roots that has all of its files."""
+    for layout in filter(None, layouts):
+        with suppress(UserError):
+            files = [layout.manifest(dataset), *shard_lists(layout, dataset)]
+            if read_summary(layout.summary(dataset)).keyframes:
+                files += [layout.keyframes(dataset), layout.boxes(dataset)]
+            if all(path.is_file() for path in files):
+                return layout.manifest_folder(dataset)
+    return None
 
 
 def shard_owner(layout: Layout, dataset: str) -> str:

@@ -137,6 +137,7 @@ class Stage(ExitStack):
         if running is not None and running.layout.root / running.job.name == self.output:
             self._check_declared(running, self._keyed(inputs) | self._keyed(extra_inputs or {}))
             self.record["digest"] = running.version or self.record["digest"]
+            self.record |= running.provenance
         return self.record
 
     def _check_declared(self, running: RunningJob, keys: Iterable[str]) -> None:

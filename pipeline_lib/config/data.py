@@ -143,8 +143,8 @@ class DatasetConfig(Section):
     """Number of shards, i.e. jobs per preprocessing stage. If null, it is derived from the number and size of the
     videos, and chosen again only if the dataset grows or shrinks a lot (docs/reruns.md)."""
     keep_manifest: bool = Field(default=False, exclude=True)
-    """Keep the manifest that the output folder has, without looking for the videos or requiring the annotations. Set it
-    before you delete videos whose frames have been extracted. Changing it invalidates no artifacts."""
+    """Keep the manifest of the output folder, or else of ``shared_store``, without requiring videos or annotations. Set
+    it before you delete videos whose frames have been extracted. Changing it invalidates no artifacts."""
     group_pattern: str | None = None
     """Regular expression searched in each video ID. Videos with identical capture groups have the same source and are
     assigned to the same subset. Applies to the format ``folder``, and to ``table`` if the CSV gives no group."""
@@ -439,7 +439,7 @@ def check_data(target: str, names: Sequence[str], datasets: Mapping[str, Dataset
         for name in dict.fromkeys(datasets[name].subset_of or name for name in names):
             if name in datasets and not all(as_path(folder).is_dir() for folder in datasets[name].videos):
                 remedy += (
-                    f"\nIf you have deleted the videos after extracting their frames, set "
+                    "\nIf the videos are gone, but `output` or `shared_store` has their frames, set "
                     f"datasets.{name}.keep_manifest to true."
                 )
         raise MissingDataError(f"{target} needs data that is missing:\n{lines}\n{remedy}")

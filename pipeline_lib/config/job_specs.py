@@ -71,7 +71,11 @@ class ResumeSpec(Section):
     """The checkpoint that a training continues from, and the factor that its recipe's learning rate includes."""
 
     sha256: str
+    step: int
+    videos: dict[str, str | None]
+    """The digests of the checkpoint's training videos, by their labels among the inputs of a job."""
     lr_scale: float
+    attempt: int = 1
 
 
 class TrainingSpec(Section):

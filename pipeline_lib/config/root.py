@@ -146,6 +146,9 @@ class Config(Section):
     ``ask`` stops before the first job, so that you can choose between ``recompute`` and Snakemake's ``--touch``.
     """
 
+    allow_data_loss: bool = False
+    """Delete or replace results even if they might not be made again. Pass it to one command; do not store it."""
+
     def as_trial(self) -> Self:
         """Return a copy with few videos and steps, for ``trial``. Models, frame formats and protocols are unchanged."""
         datasets = {}

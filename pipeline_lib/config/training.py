@@ -241,6 +241,8 @@ class Resume(Section):
     """One of the run's own checkpoints. The training continues from its step, with its weights and optimizer state."""
     lr_scale: PositiveFloat = 1.0
     """Multiplies the recipe's learning rate for the remaining steps of this run."""
+    attempt: PositiveInt = 1
+    """Raise it to continue from the same checkpoint again after you have changed the run's settings or data."""
 
 
 class Recipe(Section):

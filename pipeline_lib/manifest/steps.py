@@ -48,7 +48,7 @@ def shard_index(id: str, num_shards: int) -> int:
 
 
 def probe_all(
-    videos: Iterable[ListedVideo], index: FileIndex, dataset: DatasetConfig, cache_file: Path, num_workers: int
+    videos: Iterable[ListedVideo], index: FileIndex, dataset: DatasetConfig, cache_file: Path | None, num_workers: int
 ) -> tuple[dict[str, Probe], int]:
     """Return the probes of the videos' files by path, and the number of cache hits."""
     if dataset.probe == "none":
@@ -303,6 +303,9 @@ def shard_entry(video: ListedVideo, probe: Probe, dataset: DatasetConfig) -> dic
         "width": probe.width,
     }
 
+    # Object storage would take one more request per video, so `gc` compares those files by their digests.
+    if os.path.isfile(video.path):  # noqa: PTH113 (faster)
+        entry["size"] = os.path.getsize(video.path)  # noqa: PTH202
     if probe.usable:
         fields = probe.to_json()
         entry |= {key: fields[key] for key in SOURCE_KEYS if fields[key]}

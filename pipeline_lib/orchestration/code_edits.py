@@ -10,14 +10,15 @@ from functools import cache
 from typing import Any, Literal
 
 from pipeline_lib.artifacts import ledger
-from pipeline_lib.artifacts.checksums import digest, read_checked_json
+from pipeline_lib.artifacts.checkpoint_files import read_header
+from pipeline_lib.artifacts.checksums import digest
 from pipeline_lib.artifacts.code_choices import CodeChoice, code_changes, read_choices, record_choice
 from pipeline_lib.artifacts.job_status import read_job_status
 from pipeline_lib.artifacts.stage import read_sidecar
-from pipeline_lib.orchestration.reruns import Reruns, describe_changes
+from pipeline_lib.orchestration.changes import describe_changes
+from pipeline_lib.orchestration.reruns import Reruns
 from pipeline_lib.orchestration.status import stage_name
-from pipeline_lib.utils.errors import UserError, counted, first_few
-from pipeline_lib.utils.safe_load import parse_json
+from pipeline_lib.utils.errors import counted, first_few
 
 MAX_UNCONFIRMED_HOURS = 1.0
 """A code edit may recompute this much finished work without asking."""
@@ -146,10 +147,7 @@ def _earlier_description(reruns: Reruns, name: str) -> dict[str, Any]:
     checkpoint = reruns.latest_checkpoint(name)
     if checkpoint is None or not _is_unfinished(reruns, name):
         return reruns.decide(name).state.description
-    try:
-        return read_checked_json(checkpoint.with_name(ledger.CLAIMANT_FILE))
-    except UserError:
-        return {}
+    return ledger.checkpoint_job(checkpoint)
 
 
 def _is_confirmed(reruns: Reruns, name: str, earlier_code: dict[str, Any]) -> bool:
@@ -173,12 +171,7 @@ def _seconds_spent(unedited: Reruns, name: str) -> float:
     checkpoint = unedited.latest_checkpoint(name)
     result = unedited.decide(name).result
     if checkpoint and not result and _is_unfinished(unedited, name):
-        try:
-            with open(checkpoint, "rb") as file:
-                return float(parse_json(file.readline(4096))["seconds"])
-        except (OSError, ValueError, KeyError, TypeError):
-            # The training would not resume from this checkpoint either, or has just replaced it.
-            return 0.0
+        return float(read_header(checkpoint).get("seconds", 0))
 
     artifact = unedited.layout.root / name
     if result and ledger.is_stored(artifact, result["digest"]):

@@ -10,6 +10,7 @@ from pipeline_lib.artifacts.fingerprint import code_identity
 from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.artifacts.locks import artifact_lock
 from pipeline_lib.artifacts.stage import read_sidecar
+from pipeline_lib.orchestration.changes import resume_conflict
 from pipeline_lib.utils.errors import UserError
 
 
@@ -39,6 +40,11 @@ def run_and_record(
         return ledger.describe(job, code, state, lambda name: ledger.read_state(layout, name).parts)
 
     description = describe_job()
+    # The plan could not check this if the inputs had to be computed first.
+    conflict = resume_conflict(layout, job, lambda _: description)
+    if conflict:
+        raise UserError(conflict)
+
     # Snakemake requests a token that already exists only if the job was forced, for example through the Python API.
     asks_to_force = token.startswith("force-") or token == state.token
     # The plan could not look for this shard if its inputs had to be computed first.

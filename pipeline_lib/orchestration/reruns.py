@@ -4,7 +4,6 @@ import copy
 import datetime
 import json
 import os
-import re
 import secrets
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, replace
@@ -13,21 +12,22 @@ from pathlib import Path
 from typing import Any, Literal
 
 from pipeline_lib.artifacts import ledger
-from pipeline_lib.artifacts.checksums import digest, read_checked_json
-from pipeline_lib.artifacts.code_choices import code_changes, code_in_key
+from pipeline_lib.artifacts.checksums import digest
+from pipeline_lib.artifacts.code_choices import code_in_key
 from pipeline_lib.artifacts.fingerprint import code_identity
 from pipeline_lib.artifacts.layout import SCORES, SUMMARY, SYNTHETIC, WEIGHTS, Layout
 from pipeline_lib.artifacts.ledger import Job, State, describe, read_state
-from pipeline_lib.config.base import flatten
+from pipeline_lib.artifacts.manifest_summary import find_manifest
+from pipeline_lib.artifacts.provenance import Record, require_record
 from pipeline_lib.config.experiments import IMPORTED
 from pipeline_lib.config.relative_paths import convert_paths
+from pipeline_lib.orchestration.changes import MAX_CHANGES, describe_changes, differences
 from pipeline_lib.orchestration.jobs import THREADS, Jobs, UnknownArtifactError
 from pipeline_lib.orchestration.plan import Plan
 from pipeline_lib.orchestration.runtime.flags import Flags
 from pipeline_lib.utils.errors import UserError, first_few
 
 _MAX_LINES = 12
-_MAX_CHANGES = 3
 
 
 @dataclass(frozen=True)
@@ -66,27 +66,6 @@ class Decision:
         return {ledger.LINEAGE: self.lineage} if self.lineage else {}
 
 
-def differences(old: Mapping[str, Any], new: Mapping[str, Any]) -> Iterator[str]:
-    """Yield each value that differs between two nested mappings, as in ``objective.distill_weight: 100.0 → 1.0``."""
-    old = flatten(old)
-    new = flatten(new)
-    for key in sorted(old | new):
-        before = old.get(key, "default")
-        after = new.get(key, "default")
-        if before != after:
-            is_digest = re.fullmatch("[0-9a-f]{64}", str(after))
-            yield f"{key} changed" if is_digest else f"{key}: {before!s:.60} → {after!s:.60}"
-
-
-def describe_changes(old: Mapping[str, Any], new: Mapping[str, Any]) -> str:
-    """Summarize how the parameters, code and inputs of two job descriptions differ. Return "" if they are equal."""
-    changes = list(differences(old["parameters"], new["parameters"]))
-    changes += code_changes(old["code"], new["code"])
-    labels = sorted(old["inputs"] | new["inputs"])
-    changes += [f"{label} changed" for label in labels if old["inputs"].get(label) != new["inputs"].get(label)]
-    return first_few(changes, _MAX_CHANGES)
-
-
 def _without_locations(description: dict[str, Any]) -> dict[str, Any]:
     """Replace each file in the description of a manifest by its digest, and drop the paths of its folders."""
     description = copy.deepcopy(description)
@@ -95,17 +74,22 @@ def _without_locations(description: dict[str, Any]) -> dict[str, Any]:
     return description
 
 
-def _manifest_changes(recorded: dict[str, Any], current: dict[str, Any]) -> list[str]:
+def _manifest_changes(record: Record, plan: Plan, job: Job) -> list[str]:
     """List the settings and annotation files that differ from a manifest's. Moved or deleted files do not count."""
-    settings = []
-    for description in (recorded, current):
-        dataset = copy.deepcopy(description["parameters"]["dataset"])
-        convert_paths(dataset, lambda _: "a file")
-        settings.append({key: value for key, value in dataset.items() if key not in ("videos", "replacements")})
+    dataset = plan.manifest(Path(job.name).parent.name).dataset
+    recorded = record["parameters"]["dataset"] | {"filter": record["parameters"]["filter"]}
+    current = {key: value for key, value in dataset.model_dump(mode="json").items() if key in recorded}
+    digests = describe(job, {}, State(), lambda _: {})["inputs"]
+    for key in ("ids", "classes"):
+        if current["filter"][key] is not None:
+            current["filter"][key] = digests.pop(current["filter"][key], None) or recorded["filter"][key]
 
-    known_digests = {None, *recorded["inputs"].values()}
-    edited_files = [file for file, value in current["inputs"].items() if value not in known_digests]
-    return [*differences(*settings), *(f"{file} changed" for file in edited_files)]
+    # A folder of annotations may hold files that the manifest has not read.
+    known_digests = set(record["inputs"].values())
+    candidates = dataset.annotations.values() if known_digests <= set(digests.values()) else digests
+    edited_files = [file for file in candidates if digests.get(file) not in (None, *known_digests)]
+    settings = differences({key: recorded[key] for key in current}, current)
+    return [*settings, *(f"{file} changed" for file in edited_files)]
 
 
 def _is_complete(artifact: Path, result: Mapping[str, Any]) -> bool:
@@ -231,11 +215,13 @@ class Reruns:
     def shared_store(self) -> Layout | None:
         """The output root that ``shared_store`` names. Raises ``UserError`` if it cannot be used."""
         store = self.plan.shared_store
-        if store is not None and not os.access(store.root / ".jobs", os.R_OK | os.X_OK):
+        if store is None:
+            return None
+        folders = [store.root / name for name in (".jobs", "frames") if os.path.exists(store.root / name)]  # noqa: PTH110
+        if not folders or not all(os.access(folder, os.R_OK | os.X_OK) for folder in folders):
             raise UserError(
-                f"shared_store: {store.root} is not a readable output folder, because its folder .jobs cannot be "
-                "read. Name the `output` of whoever extracted the frames, and check that it is mounted and that you "
-                "have permission to read it."
+                f"shared_store: {store.root} is not a readable output folder. Name the `output` of whoever extracted "
+                "the frames, and check that it is mounted and that you have permission to read it."
             )
         return store
 
@@ -288,10 +274,23 @@ class Reruns:
         job = self.job(name)
         return ledger.describe_settings(job, self.code_in_key(job.name), self.decide(name).state)
 
+    def _parts(self, name: str) -> dict[str, str]:
+        return self.decide(name).parts
+
     def _is_known(self, source: ledger.Input) -> bool:
         """Return whether the digest of an input is known before any job runs."""
         decisions = map(self.decide, source.names)
         return all(decision.result is not None or source.part in decision.parts for decision in decisions)
+
+    def expected(self, name: str, earlier: dict[str, Any]) -> dict[str, Any]:
+        """Describe a job before its inputs exist. Those that may turn out unchanged are taken from ``earlier``."""
+        job = self.job(name)
+        known = replace(job, inputs=tuple(filter(self._is_known, job.inputs)))
+        description = describe(known, self.code_in_key(name), State(description=earlier), self._parts)
+        for source in set(job.inputs) - set(known.inputs):
+            is_new = source.part == ledger.LINEAGE and any(self.decide(shard).reason for shard in source.names)
+            description["inputs"][source.label] = "new" if is_new else earlier["inputs"].get(source.label)
+        return description
 
     def _decide(self, job: Job) -> Decision:
         state = read_state(self.layout, job.name)
@@ -302,14 +301,14 @@ class Reruns:
                 return Decision("run", state)
             new_description = state.description | {"parameters": job.parameters, "code": code}
             return Decision("run", state, reason=describe_changes(state.description, new_description))
-        description = describe(job, code, state, lambda name: self.decide(name).parts)
+        description = describe(job, code, state, self._parts)
         is_manifest = job.stage == "manifest" and bool(state.description)
         has_same_data = is_manifest and _without_locations(description) == _without_locations(state.description)
         if has_same_data and self.ignores_moves:
             description = state.description
         result = state.results.get(digest(description))
         if result is None:
-            reason = describe_changes(state.description, description) if state.token else ""
+            reason = describe_changes(state.description, description) if state.description else ""
             if reason and has_same_data:
                 reason = "the data has only moved, which by itself retrains nothing"
             return Decision("run", state, description, reason=reason)
@@ -317,7 +316,7 @@ class Reruns:
         decision = Decision("done", state, description, result)
         path = self.layout.root / job.name
         if _is_complete(path, result):
-            if state.description == description and self.layout.token(job.name, state.token).exists():
+            if state.description == description and self.layout.token(job.name, state.token).is_file():
                 return decision
             if job.stage not in ledger.UNVERSIONED:
                 return replace(decision, action="restore")
@@ -330,7 +329,9 @@ class Reruns:
         return replace(decision, action="run", result=None, reason="missing or corrupt")
 
     def _keep_manifest(self, job: Job) -> Decision:
-        """Take a recorded manifest as up to date, whatever has happened to its videos and to the code that built it.
+        """Take an existing manifest as up to date, whatever has happened to its videos and to the code that built it.
+
+        Its job has to run only if the ledger has lost it, or in order to copy it from the shared store.
 
         Raises:
             UserError: If there is no complete manifest, or if the user has also asked for a different one.
@@ -338,24 +339,28 @@ class Reruns:
         path = self.layout.root / job.name
         key = f"datasets.{path.parent.name}.keep_manifest"
         remedy = f"To build a new manifest, which needs the videos, set {key} to false."
-        state = read_state(self.layout, job.name)
-        result = state.results.get(digest(state.description))
-        if result is None or not _is_complete(path, result):
-            record = self.layout.token(job.name, "state.json").parent
+        folder = find_manifest(path.parent.name, self.layout, self.shared_store)
+        if folder is None:
             raise UserError(
-                f"{key}: there is no complete manifest to keep. Check `output`, or restore the folders {path.parent} "
-                f"and {record}. {remedy}"
+                f"{key}: there is no complete manifest to keep. Check `output`, restore the folder {path.parent}, or "
+                f"set `shared_store` to an output folder that has it. {remedy}"
             )
         if self.is_forced(job.name):
             raise UserError(f"{key}: a kept manifest cannot be forced. Force only other rules. {remedy}")
 
-        changes = _manifest_changes(state.description, describe(job, {}, State(), lambda _: {}))
+        record = require_record(folder / SUMMARY)
+        changes = _manifest_changes(record, self.plan, job)
         if changes:
             raise UserError(
-                f"{key}: the kept manifest does not have these changes: {first_few(changes, _MAX_CHANGES)}. Undo them, "
+                f"{key}: the kept manifest does not have these changes: {first_few(changes, MAX_CHANGES)}. Undo them, "
                 f"or select its videos with a dataset that is a `subset_of` this one. {remedy}"
             )
-        has_token = self.layout.token(job.name, state.token).exists()
+
+        state = read_state(self.layout, job.name)
+        result = state.results.get(digest(state.description))
+        if folder != path.parent or result is None or result["parts"][ledger.CONTENT] != record["content"]:
+            return Decision("run", state)
+        has_token = self.layout.token(job.name, state.token).is_file()
         return Decision("done" if has_token else "restore", state, state.description, result)
 
     def token(self, name: str) -> str:
@@ -520,25 +525,23 @@ class Reruns:
         return max((self.layout.root / name).with_name("checkpoints").glob("step_*.pt"), default=None)
 
     def checkpoint_warning(self, name: str) -> str:
-        """Return a warning if a training job may not resume from its checkpoint, or else an empty string."""
-        job = self.job(name)
+        """Say if a training has an entry in ``resume``, or may not resume from its own checkpoint. Else return ""."""
         decision = self.decide(name)
+        resume = self.job(name).parameters.get("resume")
+        if resume is not None:
+            verb = "will be" if decision.action == "run" else "was"
+            step = f"step {resume['step']}" if resume["sha256"] else "a checkpoint"
+            return f"note: {Path(name).parent} {verb} resumed from {step}, as its entry in `resume` says."
         checkpoint = self.latest_checkpoint(name) if decision.action == "run" else None
         if checkpoint is None:
             return ""
 
-        try:
-            started = read_checked_json(checkpoint.with_name(ledger.CLAIMANT_FILE))
-        except UserError:
-            return f"note: {checkpoint} will be set aside if its code, configuration or inputs have changed."
-        if job.parameters.get("resume") not in (None, started["parameters"].get("resume")):
-            return f"note: {Path(name).parent} will continue from the checkpoint that `resume` names."
-        planned = decision.description or started | {"parameters": job.parameters, "code": self.code_in_key(job.name)}
-        changes = describe_changes(started, planned)
+        started = ledger.checkpoint_job(checkpoint)
+        changes = started and describe_changes(started, self.expected(name, started))
         if changes:
             return f"warning: {checkpoint} will be set aside ({changes}). To resume from it, undo the change."
-        if decision.description is None:
-            return f"note: {checkpoint} will be set aside if upstream jobs change the inputs of this training job."
+        if not started or decision.description is None:
+            return f"note: {checkpoint} will be set aside if the inputs or the settings of its training have changed."
         return ""
 
     def explain(self) -> str:

@@ -53,6 +53,10 @@ class Specs(Protocol):
     def synthetic_names(self) -> list[str]:
         """The names of the synthetic datasets."""
 
+    @property
+    def shared_store(self) -> "Layout | None":
+        """The output root whose frames and flow are reused, if there is one."""
+
     def generate(self, name: str) -> "ManifestSpec":
         """Return the spec with which a synthetic dataset is rendered."""
 

@@ -10,6 +10,7 @@ from typing import Any, NamedTuple
 from pipeline_lib.artifacts.checkpoint_files import locate_checkpoint, read_header
 from pipeline_lib.artifacts.checksums import cached_file_digest, digest
 from pipeline_lib.artifacts.layout import Layout, shard_names
+from pipeline_lib.artifacts.ledger import Input, checkpoint_job, earlier_jobs
 from pipeline_lib.artifacts.provenance import read_metadata
 from pipeline_lib.config.base import non_default
 from pipeline_lib.config.experiments import (
@@ -43,7 +44,7 @@ def with_catalog_options(model: ModelConfig) -> ModelConfig:
 def _saved_model_options(path: Path) -> dict[str, Any]:
     """Read the model options from one of our checkpoints or weights files. Any other file has none."""
     description = read_header(path).get("structure", {})
-    if path.suffix == ".safetensors":
+    if path.suffix == ".safetensors" and path.is_file():
         # The import reports a corrupt file.
         with suppress(UserError):
             description = read_metadata(path).get("specification", {})
@@ -200,12 +201,27 @@ class Replicate:
         resume = self.configuration.resume.get(str(self))
         return None if resume is None else self._file(resume.path)
 
+    @cached_property
+    def _earlier_parameters(self) -> list[dict[str, Any]]:
+        """The parameters of this replicate's earlier trainings. They stand in for a checkpoint that is gone."""
+        return [job["parameters"] for job in earlier_jobs(self.layout, str(self.layout.key(self.weights)))]
+
     @property
     def _resume(self) -> ResumeSpec | None:
         if self.resume_checkpoint is None:
             return None
-        lr_scale = self.configuration.resume[str(self)].lr_scale
-        return ResumeSpec(sha256=read_header(self.resume_checkpoint)["sha256"], lr_scale=lr_scale)
+        entry = self.configuration.resume[str(self)].model_dump(exclude={"path"})
+        header = read_header(self.resume_checkpoint)
+        if not header:
+            used = [ResumeSpec(**earlier["resume"]) for earlier in self._earlier_parameters if "resume" in earlier]
+            matching = (resume for resume in used if resume == resume.model_copy(update=entry))
+            return next(matching, ResumeSpec(sha256="", step=0, videos={}, **entry))
+
+        manifest = str(self.layout.key(self.layout.summary(self.dataset)))
+        labels = [Input(manifest, f"{subset} videos of split {self.split}").label for subset in self.objective.subsets]
+        job = checkpoint_job(self.resume_checkpoint)
+        videos = {label: job["inputs"].get(label) for label in labels} if job else {}
+        return ResumeSpec(sha256=header["sha256"], step=header["step"], videos=videos, **entry)
 
     def _weights_name(self, init_from: str) -> str:
         """Resolve a value of ``init_from`` to the name of a replicate, of imported weights, or ``random``."""
@@ -213,10 +229,16 @@ class Replicate:
             return str(self._source(init_from))
         if not is_checkpoint_file(init_from):
             return init_from
+
+        prefix = IMPORTED + CHECKPOINT_FILES
+        file = self._file(init_from)
+        if not file.is_file():
+            key = "init_from" if init_from == self._configured_start else "flow_init_from"
+            names = (earlier.get(key, "") for earlier in self._earlier_parameters)
+            return next((name for name in names if name.startswith(prefix)), f"{prefix}missing")
         # The name depends on the content, so moving the file retrains nothing, and replacing it does. A TensorFlow
         # index stands for its data, because it holds the checksum of every variable.
-        content = cached_file_digest(self._file(init_from))
-        return IMPORTED + CHECKPOINT_FILES + digest([content, non_default(self.named_model)])[:16]
+        return prefix + digest([cached_file_digest(file), non_default(self.named_model)])[:16]
 
     @cached_property
     def first_weights(self) -> str:
@@ -271,7 +293,11 @@ class Replicate:
             return {}
 
         imagenet = self.trained.model.parsed_options.imagenet
-        saved = _saved_model_options(self._file(self._configured_start))
+        file = self._file(self._configured_start)
+        if file.is_file() or not self._earlier_parameters:
+            saved = _saved_model_options(file)
+        else:
+            saved = self._earlier_parameters[0]["model"].get("options", {})
         return {key: value for key, value in imagenet.options.items() if saved.get(key) == value} if imagenet else {}
 
     @property

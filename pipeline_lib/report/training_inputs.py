@@ -12,9 +12,8 @@ from itertools import product
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from pipeline_lib.artifacts.checksums import digest
 from pipeline_lib.artifacts.layout import TRAINING_LOG, Layout
-from pipeline_lib.artifacts.ledger import Input, read_state
+from pipeline_lib.artifacts.ledger import has_same_parts
 from pipeline_lib.artifacts.provenance import Record, artifact_digest, read_metadata
 from pipeline_lib.artifacts.tables import read_table
 from pipeline_lib.config.experiments import IMPORTED, RANDOM
@@ -147,16 +146,9 @@ class VideoCounts(NamedTuple):
 def _has_same_videos(layout: Layout, phase: Phase) -> bool:
     """Return whether the manifest still lists the videos and labels that a phase was trained on."""
     summary = layout.summary(phase.spec["dataset"])
-    if manifest_hash(phase.record) in ("", artifact_digest(summary)):
-        return True
-
-    # The change may concern only other subsets. The ledger knows which parts of the manifest the training has read.
-    name = str(layout.key(summary))
-    weights = layout.weights(phase.spec["experiment"], phase.spec["split"], phase.spec["seed"])
-    inputs = read_state(layout, str(layout.key(weights))).description.get("inputs", {})
-    recorded = {label: value for label, value in inputs.items() if label.startswith(name)}
-    current = {Input(name, part).label: digest([value]) for part, value in read_state(layout, name).parts.items()}
-    return phase.weights == weights and bool(recorded) and recorded.items() <= current.items()
+    is_unchanged = manifest_hash(phase.record) in ("", artifact_digest(summary))
+    # A change may concern only other subsets.
+    return is_unchanged or has_same_parts(layout, str(layout.key(summary)), phase.record)
 
 
 def count_videos(report: Report, phase: Phase) -> VideoCounts | None:
@@ -223,6 +215,22 @@ def _sentences(report: Report, phase: Phase, counts: VideoCounts | None) -> Iter
         yield f"The teacher was {teacher.spec['experiment']} ({modality}, {budget})."
 
 
+def _resumed_runs(report: Report, experiment: ReportedExperiment) -> Iterator[str]:
+    """Yield a sentence for each training behind any of an experiment's replicates that had an entry in ``resume``."""
+    for split, seed in product(experiment.splits, experiment.seeds):
+        phases = read_phases(report.layout, report.weights(experiment.name, split, seed))
+        for phase in phases + teacher_phases(report.layout, phases):
+            resume = phase.spec.get("resume")
+            if resume:
+                inputs = phase.record.get("job", {}).get("description", {}).get("inputs", {})
+                has_same_videos = resume["videos"] and resume["videos"].items() <= inputs.items()
+                yield (
+                    f"{phase.spec['experiment']}/{phase.spec['split']}-{phase.spec['seed']} was resumed from step "
+                    f"{resume['step']} at {resume['lr_scale']:g} times the learning rate. The earlier steps may have "
+                    f"had other settings{'' if has_same_videos else ', and training videos that are now held out'}."
+                )
+
+
 def _describe(report: Report, experiment: ReportedExperiment) -> TrainingInputs | None:
     weights = report.weights(experiment.name, experiment.splits[0], experiment.seeds[0])
     phases = read_phases(report.layout, weights)
@@ -236,6 +244,7 @@ def _describe(report: Report, experiment: ReportedExperiment) -> TrainingInputs 
         counts = count_videos(report, phase)
         details += _sentences(report, phase, counts)
         num_videos = max(num_videos, sum(counts or ()))
+    details += dict.fromkeys(_resumed_runs(report, experiment))
 
     method = "two-phase distillation" if methods == ["stem distillation", "fine-tuning"] else ", then ".join(methods)
     return TrainingInputs(method, details, num_videos, any(phase.spec.get("teacher") for phase in phases))

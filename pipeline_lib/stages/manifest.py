@@ -5,7 +5,11 @@ from pathlib import Path
 
 from pydantic import Json, PositiveInt
 
-from pipeline_lib.artifacts.ledger import EVERYTHING, read_state
+from pipeline_lib.artifacts.atomic import write_bytes
+from pipeline_lib.artifacts.layout import SUMMARY
+from pipeline_lib.artifacts.ledger import EVERYTHING, check_replaceable, read_state
+from pipeline_lib.artifacts.locks import artifact_lock
+from pipeline_lib.artifacts.manifest_summary import find_manifest
 from pipeline_lib.config import stage_modules
 from pipeline_lib.config.base import non_default
 from pipeline_lib.config.data import DatasetConfig, check_data
@@ -40,9 +44,10 @@ def plan_job(jobs: JobContext, wildcards: Mapping[str, str]) -> JobPlan:
     if dataset.subset_of is None and not is_synthetic:
         parameters["videos"] = _videos_fingerprint(jobs, name, dataset)
 
+    store = jobs.plan.shared_store
     return JobPlan(
         parameters,
-        {"spec": spec},
+        {"spec": spec, "kept": find_manifest(name, jobs.layout, store) if dataset.keep_manifest else None},
         lookups={"subset_of": dataset.subset_of},
         unused=[] if is_synthetic else ["synthetic"],
         parts={"parent": [EVERYTHING]},
@@ -51,8 +56,20 @@ def plan_job(jobs: JobContext, wildcards: Mapping[str, str]) -> JobPlan:
     )
 
 
-def run(spec: Json[ManifestSpec], output: Path, threads: PositiveInt = 1) -> None:
-    """Build a dataset's manifest, summary and shard lists."""
+def _copy_manifest(source: Path, output: Path) -> None:
+    with artifact_lock(output / SUMMARY):
+        check_replaceable(output / SUMMARY)
+        # The summary comes last, because it marks the manifest as complete.
+        for path in sorted(source.rglob("[!.]*.*"), key=lambda path: path.name == SUMMARY):
+            write_bytes(output / path.relative_to(source), path.read_bytes())
+
+
+def run(spec: Json[ManifestSpec], output: Path, threads: PositiveInt = 1, kept: Path | None = None) -> None:
+    """Build a dataset's manifest, summary and shard lists, or use those in the folder --kept."""
+    if kept is not None:
+        if kept != output:
+            _copy_manifest(kept, output)
+        return
     from pipeline_lib.manifest.build import build_manifest, build_subset
 
     is_subset = spec.dataset.subset_of is not None

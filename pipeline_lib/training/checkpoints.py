@@ -30,7 +30,7 @@ class Checkpoints:
     ``artifacts/checkpoint_files.py`` describes the format. A truncated or corrupt file is detected before it is loaded.
 
     Attributes:
-        origin: The header's ``run`` and ``structure``, with which the workflow checks a checkpoint that it is given.
+        origin: The header's ``run``, ``structure`` and ``provenance``, by which the workflow recognizes a checkpoint.
         metadata: The metadata of a weights file that is made from one of these checkpoints.
     """
 
@@ -103,10 +103,6 @@ class Checkpoints:
             path.unlink(missing_ok=True)
         return None
 
-    def best(self) -> tuple[int, dict[str, Any]] | None:
-        """Load the step and state of the best checkpoint; None if it is missing or corrupt."""
-        return self.read(self.best_path)
-
     def read(self, path: Path) -> tuple[int, dict[str, Any]] | None:
         """Load the step and state of a checkpoint; None if it is corrupt."""
         checkpoint = read_verified(path)
@@ -131,7 +127,10 @@ class CheckpointPolicy:
     writes: bool
 
     def __post_init__(self) -> None:
-        self._best: Score | None = None
+        self.best: Score | None = None
+        self.best_weights: dict[str, torch.Tensor] | None = None
+        """The state of the module to export at the best score, if the recipe asks for it. Every checkpoint holds it, so
+        that the result does not depend on any other file."""
         self.losses = AverageMeter()
         """Mean training loss since the last comparison with the best checkpoint."""
         self._last = time.monotonic()
@@ -159,18 +158,20 @@ class CheckpointPolicy:
             DivergedError: If a weight is not finite.
         """
         self._check_finite(step, weights)
-        previous_best = self._best
         is_best = self._is_best(step, score)
         self._last = time.monotonic()
         if not self.writes:
             return
 
+        current = state()
+        if is_best and self.recipe.final_weights == "best":
+            tensors = current["average"] or current["module"]
+            self.best_weights = {name: tensor.to("cpu", copy=True) for name, tensor in tensors.items()}
         try:
-            self.checkpoints.save(step, {**state(), "saving": self.state()}, is_best)
+            self.checkpoints.save(step, {**current, "saving": self.state()}, is_best)
         except OSError as error:
             if error.errno not in NO_ROOM:
                 raise
-            self._best = previous_best
             last = self.checkpoints.last_path
             logger.warning(
                 f"no disk space for the checkpoint of step {step} ({error}); the last good one is "
@@ -195,18 +196,20 @@ class CheckpointPolicy:
         if score is None or score.step != step:
             return False
         # A NaN loss ranks below any other.
-        if self._best is not None and not math.isnan(self._best.loss) and not score.loss < self._best.loss:
+        if self.best is not None and not math.isnan(self.best.loss) and not score.loss < self.best.loss:
             return False
-        self._best = score
+        self.best = score
         return True
 
     def state(self) -> dict[str, Any]:
         """Return the state to checkpoint."""
-        return {"best": None if self._best is None else list(self._best), "losses": self.losses.state()}
+        best = None if self.best is None else list(self.best)
+        return {"best": best, "best_weights": self.best_weights, "losses": self.losses.state()}
 
     def restore(self, state: Mapping[str, Any]) -> None:
         """Load the state from a checkpoint."""
-        self._best = None if state["best"] is None else Score(*state["best"])
+        self.best = None if state["best"] is None else Score(*state["best"])
+        self.best_weights = state.get("best_weights")
         self.losses.restore(state["losses"])
 
 

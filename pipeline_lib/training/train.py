@@ -20,7 +20,7 @@ from torch import nn
 
 from pipeline_lib.artifacts.atomic import write_bytes, write_json
 from pipeline_lib.artifacts.checkpoint_files import read_header
-from pipeline_lib.artifacts.checksums import file_digest
+from pipeline_lib.artifacts.checksums import file_digest, with_checksum
 from pipeline_lib.artifacts.layout import SPECIFICATION, TENSORBOARD, TRAINING_LOG, WEIGHTS, Layout
 from pipeline_lib.artifacts.ledger import claim
 from pipeline_lib.artifacts.manifest_summary import read_summary
@@ -364,7 +364,7 @@ def _build_trainer(
 
     # Only rank 0 has looked up the job in the ledger.
     version = str(ranks.broadcast_object(stage.record["digest"]))
-    origin = {"run": spec.run, "structure": spec.structure}
+    origin = {"run": spec.run, "structure": spec.structure, "provenance": with_checksum(stage.record)}
     metadata = _metadata(spec, index, stage)
     checkpoints = Checkpoints(output / "checkpoints", version, recipe.keep_checkpoints, origin, metadata)
     if ranks.is_main:

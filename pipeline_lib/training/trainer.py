@@ -4,7 +4,7 @@ import json
 import logging
 import math
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -14,6 +14,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
+from pipeline_lib.artifacts.checkpoint_files import read_provenance
 from pipeline_lib.config.training import Recipe
 from pipeline_lib.loading.batches import to_model_input
 from pipeline_lib.loading.dataset import Batch
@@ -67,6 +68,17 @@ class _StepOutcome(NamedTuple):
     grad_norm: Tensor
     not_finite: str | None
     stop: bool
+
+
+def _scoring(record: Mapping[str, Any]) -> list[Any]:
+    """Return the data and settings in a training's provenance that determine the scores of its checkpoints."""
+    if not record:
+        return []
+    parameters = record["parameters"]
+    recipe = parameters["recipe"]
+    if "validation" in parameters:
+        return [parameters["validation"], recipe.get("sampling"), recipe.get("validation_videos")]
+    return [parameters["clips"], recipe.get("sampling"), parameters["objective"], parameters.get("teacher")]
 
 
 class _ModelWithLoss(nn.Module):
@@ -339,7 +351,9 @@ class Trainer:
             return
 
         self.step, state = checkpoint
-        self._load_weights(state)
+        self.module.load_state_dict(state["module"])
+        if self.average is not None:
+            self.average.load_state_dict(state["average"])
         self.optimizer.load_state_dict(state["optimizer"])
         # The state is empty if the checkpoint comes from a device that did not train in float16.
         if state["scaler"]:
@@ -374,16 +388,20 @@ class Trainer:
                 "that change, or use the checkpoint as `init_from` instead."
             )
 
-        # The recipe's hyperparameters apply, and the best checkpoint so far belongs to the other training.
+        # The recipe's hyperparameters apply.
         state["optimizer"]["param_groups"] = groups
-        state["saving"]["best"] = None
         state["collapse"]["symptom"] = None
-        return step, state
 
-    def _load_weights(self, state: dict[str, Any]) -> None:
-        self.module.load_state_dict(state["module"])
-        if self.average is not None:
-            self.average.load_state_dict(state["average"])
+        saving = state["saving"]
+        is_comparable = _scoring(read_provenance(path)) == _scoring(checkpoints.origin["provenance"])
+        if saving["best"] and not (is_comparable and saving.get("best_weights")):
+            saving["best"] = saving["best_weights"] = None
+            if self.recipe.final_weights == "best":
+                logger.warning(
+                    f"warning: the best weights are chosen only among the steps after {step}, because the earlier ones "
+                    "were not kept, or were scored on other videos or with other settings"
+                )
+        return step, state
 
     @property
     def elapsed(self) -> float:
@@ -412,13 +430,11 @@ class Trainer:
         return self.eval_module.finished()
 
     def _load_best(self) -> None:
-        checkpoint = self.policy.checkpoints.best()
-        if checkpoint is None:
-            logger.warning("no readable best checkpoint: the last weights are kept")
+        if self.policy.best is None or self.policy.best_weights is None:
+            logger.warning("no step has been scored: the last weights are kept")
             return
-        step, state = checkpoint
-        self._load_weights(state)
-        logger.info(f"the best weights are those of step {step}")
+        (self.average or self.module).load_state_dict(self.policy.best_weights)
+        logger.info(f"the best weights are those of step {self.policy.best.step}")
 
     def _precise_bn(self) -> None:
         module = self.eval_module

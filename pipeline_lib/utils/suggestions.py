@@ -29,8 +29,8 @@ def _options(configfiles: Iterable[Path], settings: Iterable[str]) -> list[str]:
     for path in configfiles:
         options += ["--configfile", str(path)]
     for setting in settings:
-        # This answers the question about one edit, and must not also answer it for the next.
-        if not setting.startswith("after_code_edit="):
+        # These answer one question, and must not also answer the next.
+        if not setting.startswith(("after_code_edit=", "allow_data_loss=")):
             options += ["--set", setting]
     return options
 

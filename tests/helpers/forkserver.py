@@ -23,7 +23,8 @@ IMPORTS = (
     *("snakemake.cli", "smart_open", "pipeline_lib.orchestration.plan", "pipeline_lib.manifest.build"),
     *("pipeline_lib.video.extract_frames", "pipeline_lib.synthetic.stage", "pipeline_lib.motion.extract"),
     *("pipeline_lib.training.train", "pipeline_lib.evaluation.evaluate", "pipeline_lib.evaluation.ensemble"),
-    *("pipeline_lib.report.build", "pipeline_lib.orchestration.reruns"),
+    *("pipeline_lib.report.build", "pipeline_lib.orchestration.runtime.lifecycle"),
+    *("pipeline_lib.orchestration.runner", "pipeline_lib.motion.opencv", "pipeline_lib.models.slow_resnet"),
     # The modules above import these lazily.
     *("scipy.stats", "sklearn.metrics", "torch.utils.tensorboard", "matplotlib.figure"),
     # This also loads torch's compiler, which every training job imports.

@@ -3,11 +3,8 @@
 from collections.abc import Collection, Iterable, Mapping
 from graphlib import CycleError, TopologicalSorter
 from itertools import chain
-from pathlib import Path
 from typing import Any
 
-from pipeline_lib.artifacts.checkpoint_files import locate_checkpoint, missing_checkpoint, read_header
-from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.config.data import SUBSET_KEYS
 from pipeline_lib.config.errors import combine_errors
 from pipeline_lib.config.experiments import IMAGENET, RANDOM, Ensemble, Experiment, member_name
@@ -230,19 +227,6 @@ def check_experiments(config: Config, sources: Sources, names: Iterable[str], co
     _raise(_entry_problems(config, names, compatibility), sources)
 
 
-def _resume_problems(config: Config) -> Problems:
-    for run, resume in config.resume.items():
-        key = f"resume.{run}.path"
-        path = locate_checkpoint(Layout(Path(config.output)), Path(resume.path))
-        saved_run = read_header(path).get("run")
-        if not path.is_file():
-            yield key, missing_checkpoint(path)
-        elif saved_run is None:
-            yield key, f"{resume.path} holds no training state. To start from its weights, use `init_from` instead."
-        elif saved_run != run:
-            yield key, f"{resume.path} belongs to {saved_run}. To start another run from it, use `init_from` instead."
-
-
 def check_references(config: Config, sources: Sources, reserved: Collection[str]) -> None:
     """Check what pydantic cannot: cross-references, cycles, and the experiments that the user defines or modifies.
 
@@ -258,7 +242,6 @@ def check_references(config: Config, sources: Sources, reserved: Collection[str]
         _name_problems(config, reserved),
         _table_problems(config),
         _target_problems(config),
-        _resume_problems(config),
         _entry_problems(config, names, compatibility=True),
     )
     _raise(problems, sources)

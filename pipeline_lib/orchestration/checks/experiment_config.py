@@ -7,8 +7,6 @@ from typing import Any
 
 from pydantic import ValidationError
 
-from pipeline_lib.artifacts.checkpoint_files import locate_checkpoint, missing_checkpoint
-from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.config.errors import Checked, problems_of
 from pipeline_lib.config.experiments import IMAGENET, IMPORTED, RANDOM, Experiment, checkpoint_file, is_checkpoint_file
 from pipeline_lib.config.model_options import PluginOptions
@@ -264,13 +262,9 @@ class _Checks:
             name = RANDOM if self.config.init_from == IMAGENET else self.config.init_from
         if is_checkpoint_file(name):
             try:
-                path = checkpoint_file(Path(name).expanduser())
+                checkpoint_file(Path(name).expanduser())
             except UserError as error:
                 yield key, str(error)
-                return
-            if not locate_checkpoint(Layout(Path(self.config.output)), path).is_file():
-                hint = "`flowdistill weights list` shows the names of published weights."
-                yield key, f"{missing_checkpoint(path)} {hint}"
         elif not name.startswith(IMPORTED):
             valid = [RANDOM, *trained_experiments(self.config), *([IMAGENET] if key == "init_from" else [])]
             if name not in valid and Path(name).exists():

@@ -9,13 +9,14 @@ import subprocess
 import sys
 import tempfile
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from functools import cache
+from functools import cache, partial
 from pathlib import Path
 from statistics import fmean
 from typing import Any, NamedTuple
 
-from pipeline_lib.artifacts.checkpoint_files import read_header
+from pipeline_lib.artifacts.checkpoint_files import locate_checkpoint, missing_checkpoint, read_header
 from pipeline_lib.artifacts.fingerprint import PLUGIN_PREFIX
+from pipeline_lib.artifacts.ledger import earlier_jobs
 from pipeline_lib.artifacts.manifest_summary import ManifestSummary, read_summary
 from pipeline_lib.artifacts.provenance import read_metadata
 from pipeline_lib.artifacts.tables import read_table
@@ -31,8 +32,9 @@ from pipeline_lib.download.summary import describe_failures
 from pipeline_lib.manifest.findings import NO_CLASS, UNEVEN_SPLIT
 from pipeline_lib.manifest.summarize import one_line, read_findings, with_details_command
 from pipeline_lib.models.pretrained.sources import SOURCES
+from pipeline_lib.orchestration.changes import describe_changes, differences, resume_conflict
 from pipeline_lib.orchestration.checks.config_references import check_experiments
-from pipeline_lib.orchestration.checks.deleted_videos import deleted_video_problems
+from pipeline_lib.orchestration.checks.deleted_videos import dropped_videos, unreadable_shards
 from pipeline_lib.orchestration.checks.pretrained import (
     check_starts,
     fetch_named_weights,
@@ -40,7 +42,7 @@ from pipeline_lib.orchestration.checks.pretrained import (
     unfetchable_weights,
 )
 from pipeline_lib.orchestration.estimate import dataset_size, remaining_cost
-from pipeline_lib.orchestration.reruns import Reruns, differences
+from pipeline_lib.orchestration.reruns import Reruns
 from pipeline_lib.orchestration.runtime.invocations import active_invocations, check_conflicts, workflow_record
 from pipeline_lib.orchestration.runtime.profiles import GPU_RESOURCES
 from pipeline_lib.planning.placement import GpuLimit, describe_shortage, max_gpus, min_gpus
@@ -92,12 +94,17 @@ class Preflight:
         self._warnings: set[str] = set()
         self._checked_models: list[dict[str, Any]] = []
         self._check_boxes_once = cache(self._check_boxes)
+        self._dropped_videos = cache(partial(dropped_videos, reruns))
 
     def check(self) -> None:
         """Raise one ``UserError`` that lists every problem that the pending jobs are known to have."""
         names = self._pending()
-        for problem in deleted_video_problems(self.reruns, names):
+        manifests = [name for name in names if self.reruns.job(name).stage == "manifest"]
+        for problem in filter(None, [*map(self._dropped_videos, manifests), unreadable_shards(self.reruns, names)]):
             self._refuse_to_start(problem)
+        problems = [problem for run in self._trainings() for problem in checkpoint_problems(self.reruns, run)]
+        if problems:
+            raise combine_errors(problems)
 
         jobs = list(self._network_jobs(names))
         if self.reruns.flags.is_dry_run or not self.has_run:
@@ -113,7 +120,6 @@ class Preflight:
         self._check_precomputed_flow(names)
 
         problems = [problem for job in jobs for problem in self._data_problems(job)]
-        problems += filter(None, map(_resume_problem, self._trainings()))
         problems += self._model_problems(self._model_requests(names, jobs))
         if problems:
             raise combine_errors(problems)
@@ -124,9 +130,13 @@ class Preflight:
         return any(map(_has_large_clips, self._trainings()))
 
     def warn_about_missing_weights(self) -> None:
-        """Warn about the initial weights that ``fetch_weights`` will not be able to download."""
+        """Warn about the initial weights that ``fetch_weights`` cannot download, and about missing checkpoints."""
         for problem in unfetchable_weights(self._trainings()):
             self._warn(problem)
+        for job in self._network_jobs(self.reruns.closure(self.reruns.requested)):
+            if job.stage == "train" and self.reruns.decide(self.reruns.jobs.name(job.replicate.weights)).result:
+                for key, file in _missing_checkpoints(job.replicate).items():
+                    self._warn(f"{key}: {file} does not exist. It is needed only to train {job.replicate} again.")
 
     def fetch_weights(self) -> None:
         """Download pretrained weights before the first job, because compute nodes are often offline."""
@@ -548,16 +558,40 @@ class Preflight:
         return list(findings["errors"])
 
 
-def _resume_problem(replicate: Replicate) -> str:
-    """Return a message if a training cannot continue from the checkpoint that ``resume`` names, or else ""."""
-    if replicate.resume_checkpoint is None:
-        return ""
-    saved = read_header(replicate.resume_checkpoint)["structure"]
-    changes = first_few(differences(saved, replicate.training.structure))
-    return changes and (
-        f"resume.{replicate}: a training cannot continue after these changes: {changes}. Undo them, or use the "
-        "checkpoint as `init_from` instead."
-    )
+def _missing_checkpoints(replicate: Replicate) -> dict[str, Path]:
+    """Find the files in a training's ``init_from`` and ``resume`` that do not exist, by their configuration keys."""
+    files = {start.key: start.file for start in replicate.imported_starts}
+    files[f"resume.{replicate}.path"] = replicate.resume_checkpoint
+    return {key: file for key, file in files.items() if file is not None and not file.is_file()}
+
+
+def checkpoint_problems(reruns: Reruns, replicate: Replicate) -> Iterator[str]:
+    """Yield the reasons why a training that has to run cannot start from the checkpoints that it is given."""
+    name = reruns.jobs.name(replicate.weights)
+    conflict = resume_conflict(reruns.layout, reruns.job(name), partial(reruns.expected, name))
+    if conflict:
+        yield conflict
+
+    # A job that finds its own checkpoint, or its result, does not need the one that it once started from.
+    started = earlier_jobs(reruns.layout, name, include_deleted=False)
+    if reruns.is_forced(name) or all(describe_changes(job, reruns.expected(name, job)) for job in started):
+        for key, file in _missing_checkpoints(replicate).items():
+            yield f"{key}: {missing_checkpoint(file)} {replicate} has to be trained, so restore it or remove this key."
+
+    for run, resume in replicate.configuration.resume.items():
+        path = locate_checkpoint(reruns.layout, Path(resume.path).expanduser())
+        header = read_header(path)
+        if not path.is_file() or str(replicate) not in (run, header.get("run")):
+            continue
+        if not header:
+            yield f"resume.{run}: {resume.path} holds no training state. Use it as `init_from` instead."
+        elif header["run"] != run:
+            yield f"resume.{run}: {resume.path} belongs to {header['run']}. Another run can use it as `init_from`."
+        elif changes := first_few(differences(header["structure"], replicate.training.structure)):
+            yield (
+                f"resume.{run}: a training cannot continue after these changes: {changes}. Undo them, or use the "
+                "checkpoint as `init_from` instead."
+            )
 
 
 def _split_remedy(dataset: DatasetConfig, key: str) -> str:

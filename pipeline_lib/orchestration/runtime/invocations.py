@@ -26,7 +26,8 @@ from pipeline_lib.artifacts.checksums import digest
 from pipeline_lib.artifacts.layout import WEIGHTS, Layout
 from pipeline_lib.artifacts.locks import LockHeldError, artifact_lock
 from pipeline_lib.config.experiments import IMPORTED
-from pipeline_lib.orchestration.reruns import Reruns, describe_changes, new_invocation_id
+from pipeline_lib.orchestration.changes import describe_changes
+from pipeline_lib.orchestration.reruns import Reruns, new_invocation_id
 from pipeline_lib.orchestration.runtime.slurm import queued_jobs
 from pipeline_lib.orchestration.runtime.slurm_commands import read_submissions
 from pipeline_lib.utils.errors import UserError, first_few

@@ -12,9 +12,11 @@ from pipeline_lib.artifacts.job_status import read_job_status
 from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.artifacts.locks import artifact_lock
 from pipeline_lib.artifacts.stage import read_sidecar
+from pipeline_lib.orchestration.changes import differences
 from pipeline_lib.orchestration.code_edits import CodeEdits
 from pipeline_lib.orchestration.distill_summary import describe_inputs
-from pipeline_lib.orchestration.reruns import Reruns, differences
+from pipeline_lib.orchestration.guard import Guard, describe_kept
+from pipeline_lib.orchestration.reruns import Reruns
 from pipeline_lib.orchestration.runtime.invocations import active_invocations
 from pipeline_lib.orchestration.status import JobState, stage_name, stale_reason, workflow_status
 from pipeline_lib.utils.errors import UserError, counted, first_few
@@ -187,7 +189,8 @@ def check_up_to_date(reruns: Reruns) -> None:
 def delete_results(reruns: Reruns, log: Callable[[str], None]) -> None:
     """Delete the requested results and all that they depend on, or with ``--delete-temp-output`` only frames and flow.
 
-    Checkpoints and superseded versions are kept, and so is anything in a folder that is linked from elsewhere.
+    Checkpoints, superseded versions and results that might not be made again are kept, and so is anything in a folder
+    that is linked from elsewhere.
 
     Raises:
         UserError: If an active run uses one of the results. Nothing is deleted then.
@@ -198,6 +201,11 @@ def delete_results(reruns: Reruns, log: Callable[[str], None]) -> None:
         is_selected = reruns.flags.action == "delete-all" or reruns.job(name).is_intermediate
         if is_selected and (layout.root / name).exists() and layout.contains((layout.root / name).parent):
             names.append(name)
+
+    kept = Guard(reruns.plan, (layout.root / name for name in names)).kept()
+    if kept:
+        log(describe_kept(kept, "--config"))
+    names = [name for name in names if layout.root / name not in kept]
     if not names:
         return
     if reruns.flags.is_dry_run:

@@ -89,9 +89,81 @@ def test_gc_without_the_config_file_keeps_the_frames_of_deleted_videos(lab: Lab,
     assert all(shard.exists() for shard in shards)
 
 
-def test_a_video_is_dropped_if_its_row_is_removed_or_the_manifest_is_forced(lab: Lab) -> None:
+def gc(lab: Lab, *options: str) -> None:
+    configfile = lab.folder / "lab.yaml"
+    configfile.write_text(json.dumps(lab.changes()))
+    assert main(["gc", "--yes", "--configfile", str(configfile), *options]) == 0
+
+
+def dangle(video: Path) -> None:
+    video.unlink()
+    video.symlink_to("nowhere.mp4")
+
+
+DAMAGES = {
+    "dangling": dangle,
+    "empty": lambda video: video.write_bytes(b""),
+    "truncated": lambda video: video.write_bytes(video.read_bytes()[:20]),
+    "zeroed": lambda video: video.write_bytes(bytes(video.stat().st_size)),
+}
+
+
+@pytest.mark.parametrize("damage", DAMAGES)
+def test_an_unreadable_video_counts_as_deleted(lab: Lab, damage: str) -> None:
+    DAMAGES[damage](lab.folder / "videos/train0.mp4")
+    with pytest.raises(UserError, match="keep_manifest"):
+        pending(lab.plan())
+    gc(lab, "--intermediates")
+    assert all(shard.exists() for shard in frames(lab.plan()))
+    gc(lab, "--intermediates", "--set", "allow_data_loss=true")
+    assert not any(shard.exists() for shard in frames(lab.plan()))
+
+
+@pytest.mark.parametrize("purged", ["manifests", ".jobs/manifests", "manifests/mine/shards", ".jobs/frames"])
+def test_a_missing_record_is_no_evidence_that_the_videos_exist(lab: Lab, purged: str) -> None:
+    shutil.rmtree(lab.folder / "output" / purged)
     (lab.folder / "videos/train0.mp4").unlink()
-    assert pending(lab.plan(), FORCE_MANIFEST)
+    with pytest.raises(UserError, match="keep_manifest"):
+        pending(lab.plan())
+    gc(lab, "--intermediates")
+    assert all(shard.exists() for shard in frames(lab.plan()))
+
+
+def test_gc_removes_a_superseded_shard_only_if_its_own_videos_exist(lab: Lab) -> None:
+    def num_shards() -> int:
+        return sum(path.is_file() for path in lab.folder.glob("output/frames/**/*.h5"))
+
+    lab.write_list(ROWS | {"new": ("a", "train")})
+    update(lab.plan(), *frames(lab.plan()))
+    assert num_shards() == 3
+    gc(lab)
+    assert num_shards() == 2
+
+    (lab.folder / "videos/new.mp4").unlink()
+    lab.write_list(ROWS)
+    update(lab.plan(), *frames(lab.plan()))
+    gc(lab)
+    assert num_shards() == 3
+
+
+def test_another_list_does_not_replace_the_manifest_of_deleted_videos(lab: Lab) -> None:
+    for name in ROWS:
+        (lab.folder / f"videos/{name}.mp4").unlink()
+    lab.write_list({"new": ("a", "train")})
+    with pytest.raises(UserError, match="keep_manifest"):
+        pending(lab.plan())
+
+
+def test_a_replaced_video_does_not_stop_the_run(lab: Lab) -> None:
+    lab.render_video("train0", seed=100)
+    assert pending(lab.plan())
+
+
+def test_a_video_is_dropped_if_its_row_is_removed_or_the_loss_is_allowed(lab: Lab) -> None:
+    (lab.folder / "videos/train0.mp4").unlink()
+    with pytest.raises(UserError, match="allow_data_loss"):
+        pending(lab.plan(), FORCE_MANIFEST)
+    assert pending(lab.plan({"allow_data_loss": True}))
     lab.write_list({name: row for name, row in ROWS.items() if name != "train0"})
     assert pending(lab.plan())
 

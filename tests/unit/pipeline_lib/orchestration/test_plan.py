@@ -13,8 +13,9 @@ from pipeline_lib.config.experiments import Ensemble
 from pipeline_lib.config.job_specs import ReportSpec
 from pipeline_lib.config.training import MIN_BATCH_SIZE, MIN_SYNC_BN_BATCH_SIZE
 from pipeline_lib.loading.index import build_index
+from pipeline_lib.orchestration.changes import differences
 from pipeline_lib.orchestration.plan import Plan
-from pipeline_lib.orchestration.reruns import Reruns, differences
+from pipeline_lib.orchestration.reruns import Reruns
 from pipeline_lib.training import inputs
 from pipeline_lib.training.train import build_objective
 from pipeline_lib.utils.errors import UserError

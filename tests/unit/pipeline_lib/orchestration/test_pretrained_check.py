@@ -203,7 +203,7 @@ def test_a_checkpoint_file_is_identified_by_its_content(planned: Any, tmp_path: 
     assert identity("first.pth", b"weights") == identity("moved.pth", b"weights")
     assert identity("first.pth", b"weights") != identity("first.pth", b"other weights")
     with pytest.raises(UserError, match=r"experiments\.baseline_demo\.init_from: .*absent\.pth"):
-        planned(starting(str(tmp_path / "absent.pth")))
+        preflight(planned(starting(str(tmp_path / "absent.pth"))), "baseline_demo").check()
 
 
 @pytest.mark.slow

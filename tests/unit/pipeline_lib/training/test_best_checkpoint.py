@@ -57,24 +57,24 @@ def test_a_nan_loss_is_replaced_as_best_by_any_finite_loss(tmp_path):
     best = []
     for step, loss in enumerate([math.nan, 0.5, math.nan, 0.7, 0.4], start=1):
         saving.save(step, [torch.zeros(1)], lambda: state(1.0), Score(loss, step))
-        best.append(checkpoints.best()[0])
+        best.append(checkpoints.read(checkpoints.best_path)[0])
     assert best == [1, 2, 2, 2, 5]
 
 
 def test_the_best_checkpoint_is_not_rotated_out(tmp_path):
     checkpoints = Checkpoints(tmp_path / "c", "origin", keep=1)
-    assert checkpoints.best() is None
+    assert checkpoints.read(checkpoints.best_path) is None
     for step in (5, 10, 15):
         checkpoints.save(step, state(step), best=step == 5)
     assert [path.name for path in checkpoints.paths()] == ["step_000000015.pt"]
-    step, loaded = checkpoints.best()
+    step, loaded = checkpoints.read(checkpoints.best_path)
     assert (step, loaded["module"]["w"].tolist()) == (5, [5.0] * 3)
     assert checkpoints.latest()[0] == 15
     checkpoints.save(20, state(20), best=True)
-    assert checkpoints.best()[0] == 20
+    assert checkpoints.read(checkpoints.best_path)[0] == 20
     assert sorted(path.name for path in checkpoints.folder.iterdir()) == ["best.pt", "step_000000020.pt"]
     checkpoints.best_path.write_bytes(checkpoints.best_path.read_bytes()[:-1])
-    assert checkpoints.best() is None
+    assert checkpoints.read(checkpoints.best_path) is None
 
 
 def tensors_of(packed: PackedSet, output: Path, steps: int) -> dict[str, torch.Tensor]:

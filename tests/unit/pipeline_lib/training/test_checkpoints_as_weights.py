@@ -12,11 +12,12 @@ import pytest
 import torch
 from ledger_entries import update
 from packed_set import PackedSet, make_packed_set, tiny_modist, tiny_training
-from tiny_lab import SETTINGS, Lab
+from tiny_lab import ROWS, SETTINGS, Lab
 
 from flowdistill import load_model
 from flowdistill.__main__ import main
 from pipeline_lib.artifacts.checkpoint_files import read_header
+from pipeline_lib.artifacts.provenance import artifact_digest
 from pipeline_lib.config.job_specs import ResumeSpec, TrainingSpec
 from pipeline_lib.models.io import as_weights_file, load_weights
 from pipeline_lib.models.pretrained.importer import convert_file
@@ -106,7 +107,7 @@ def test_resuming_with_other_settings_equals_a_training_that_had_them_from_that_
         return tiny_training(packed, model=SLOW, recipe=recipe)
 
     checkpoint = train_and_keep_checkpoints(spec(lr=0.04), packed, tmp_path / "first") / "step_000000002.pt"
-    resume = ResumeSpec(sha256=read_header(checkpoint)["sha256"], lr_scale=0.5)
+    resume = ResumeSpec(sha256=read_header(checkpoint)["sha256"], step=2, videos={}, lr_scale=0.5)
     resumed = spec(lr=0.02).model_copy(update={"resume": resume})
     training.train(resumed, packed.root, tmp_path / "resumed", 0, checkpoint=checkpoint)
     training.train(spec(lr=0.04, milestones=[2]), packed.root, tmp_path / "expected", 0)
@@ -115,6 +116,27 @@ def test_resuming_with_other_settings_equals_a_training_that_had_them_from_that_
     probe = resumed.model_copy(update={"objective": resumed.objective.model_copy(update={"freeze_backbone": True})})
     with pytest.raises(UserError, match="other parameters"):
         training.train(probe, packed.root, tmp_path / "probe", 0, checkpoint=checkpoint)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("validation_videos", [None, 1])
+def test_the_best_weights_from_before_a_checkpoint_compete_if_their_score_is_comparable(
+    packed: PackedSet, tmp_path: Path, validation_videos: int | None
+) -> None:
+    schedule = {"lr": 0.01, "milestones": [1], "gamma": 300.0}
+    recipe = SHORT | {"steps": 4, "val_every": 1, "final_weights": "best", "schedule": schedule, "keep_checkpoints": 4}
+    spec = tiny_training(packed, model=SLOW, recipe=recipe)
+    copies = train_and_keep_checkpoints(spec, packed, tmp_path / "first")
+    assert read_header(copies / "best.pt")["step"] < 3
+    checkpoint = shutil.copy(copies / "step_000000003.pt", tmp_path / "alone.pt")
+    shutil.rmtree(copies)
+
+    resume = ResumeSpec(sha256=read_header(checkpoint)["sha256"], step=3, videos={}, lr_scale=1.0)
+    spec = tiny_training(packed, model=SLOW, recipe=recipe | {"validation_videos": validation_videos})
+    resumed = spec.model_copy(update={"resume": resume})
+    training.train(resumed, packed.root, tmp_path / "second", 0, checkpoint=checkpoint)
+    first, second = (artifact_digest(tmp_path / name / "weights.safetensors") for name in ("first", "second"))
+    assert (first == second) == (validation_videos is None)
 
 
 # In the workflow
@@ -174,11 +196,55 @@ def test_the_advice_after_each_divergence_continues_that_run_alone(
     assert not update(started(lab, teacher(), second), replicate.weights)
 
     with pytest.raises(UserError, match="belongs to teacher_demo/1-1"):
-        lab.plan(teacher(), {"resume": {"teacher_demo/1-0": second["resume"]["teacher_demo/1-1"]}})
-    reruns = Reruns(lab.plan(teacher(), second, {"recipes": {"mine": {"optimizer": {"name": "adamw"}}}}))
-    reruns.request([replicate.weights])
+        check(lab.plan(teacher(), {"resume": {"teacher_demo/1-0": second["resume"]["teacher_demo/1-1"]}}), seed=0)
     with pytest.raises(UserError, match="sgd → adamw"):
-        Preflight(reruns, print).check()
+        check(lab.plan(teacher(), second, {"recipes": {"mine": {"optimizer": {"name": "adamw"}}}}))
+
+
+def check(plan: Plan, seed: int = 1) -> None:
+    """Check the teacher's training as the workflow does, once it has its manifest."""
+    update(plan, plan.layout.summary("mine"))
+    reruns = Reruns(plan)
+    reruns.request([plan.replicate("teacher_demo", seed=seed).weights])
+    Preflight(reruns, print).check()
+
+
+@pytest.mark.slow
+def test_other_training_videos_or_frames_need_a_new_attempt(lab: Lab, capsys: pytest.CaptureFixture[str]) -> None:
+    entry = diverge(lab.plan(teacher()), 2, capsys)
+    lab.write_list(ROWS | {"train0": ("a", "validation")})
+    with pytest.raises(UserError, match="attempt to 2"):
+        check(started(lab, teacher(), entry))
+
+    entry["resume"]["teacher_demo/1-1"]["attempt"] = 2
+    plan = started(lab, teacher(), entry)
+    check(plan)
+    update(plan, plan.layout.report("teacher_demo"))
+    assert re.search("1-1 was resumed from step 1 .* held out", plan.layout.report("teacher_demo").read_text())
+
+    plan = lab.plan(teacher(), entry, {"frame_formats": {"short64_native": {"jpeg_quality": 50}}})
+    with pytest.raises(UserError, match="attempt to 3"):
+        check(plan)
+    # The job refuses too, because the plan does not always know its inputs.
+    with pytest.raises(AssertionError, match="experiments"):
+        update(plan, plan.replicate("teacher_demo", seed=1).weights)
+
+
+@pytest.mark.slow
+def test_a_finished_training_does_not_need_the_file_that_it_started_from(lab: Lab) -> None:
+    update(lab.plan(), lab.plan().replicate("teacher_demo").weights)
+    file = shutil.copy(lab.plan().replicate("teacher_demo").weights, lab.folder / "start.safetensors")
+    plan = lab.plan(teacher(init_from=str(file)))
+    name = plan.replicate("teacher_demo", seed=1).first_weights
+    assert main(Reruns(plan).import_arguments(name.removeprefix("imported/"), plan.layout.start(name), "")) == 0
+    update(plan, plan.replicate("teacher_demo", seed=1).weights)
+
+    file.unlink()
+    plan = lab.plan(teacher(init_from=str(file)))
+    check(plan)
+    assert not update(plan, plan.replicate("teacher_demo", seed=1).weights)
+    with pytest.raises(UserError, match=r"start\.safetensors"):
+        check(plan, seed=0)
 
 
 @pytest.mark.slow
