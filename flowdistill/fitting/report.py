@@ -182,9 +182,7 @@ def render_clips(
     matrix = None
     if results.per_class is None:
         matrix = pd.crosstab(predictions["label"].to_numpy(), predictions["prediction"].to_numpy())
-        # A pretrained model can have hundreds of classes that do not occur here.
-        occurring = [name for name in results.classes if name in matrix.index or name in matrix.columns]
-        matrix = matrix.reindex(columns=occurring, fill_value=0)
+        matrix = matrix.reindex(columns=matrix.columns.union(matrix.index), fill_value=0)
 
     mistakes = find_mistakes(predictions, results.classes)
     for position, mistake in enumerate(mistakes[:MAX_PREVIEWS]):

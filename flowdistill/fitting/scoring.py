@@ -137,7 +137,9 @@ def evaluate(
             if (folder / PREDICTIONS).as_posix() in options.all_labels:
                 raise UserError(f"{folder / PREDICTIONS} would be overwritten. Choose a different --output.")
             labeled = scorer_type.read_labels(options)
-            logger.info(f"{describe_labels(labeled)}\n")
+            # These lines say what `fit` would train, which has no bearing on a given model.
+            unused = ("Window", "Multi-label", *([] if labeled.has_held_out_set else ["Subsets"]))
+            logger.info(f"{describe_labels(labeled, without=unused)}\n")
 
             spec = make_spec(cache, options, labeled, models[0].num_threads)
             scorers = [scorer_type(one, labeled, spec) for one in models]

@@ -11,8 +11,8 @@ from pipeline_lib.utils.errors import counted, first_few
 _MAX_CLASSES = 60
 
 
-def describe_labels(labels: Labels) -> str:
-    """Return a few lines for the terminal: classes, columns, groups, subsets and warnings."""
+def describe_labels(labels: Labels, without: tuple[str, ...] = ()) -> str:
+    """Return lines for the terminal about the classes, columns, groups and so on, ``without`` some titles."""
     notes = labels.listing.notes
     source = first_few(labels.listing.sources) or Path(labels.dataset.videos[0]).name
     group_sizes = Counter(video.group for video in labels.videos if video.group)
@@ -37,4 +37,4 @@ def describe_labels(labels: Labels) -> str:
     ]
     wrapper = textwrap.TextWrapper(shutil.get_terminal_size().columns, break_on_hyphens=False, break_long_words=False)
     wrapper.subsequent_indent = " " * 13
-    return "\n".join(wrapper.fill(f"{title + ':':<13}{text}") for title, text in lines if text)
+    return "\n".join(wrapper.fill(f"{title + ':':<13}{text}") for title, text in lines if text and title not in without)
