@@ -4,11 +4,6 @@
 ``gttubes`` (video → class index → arrays of 1-based frame, x1, y1, x2, y2), ``nframes``, ``train_videos`` and
 ``test_videos`` (one list per split) and ``resolution`` (height, width). Coordinates are 0-based, inclusive pixel
 indices, so a box extends to x2 + 1 and y2 + 1.
-
-``pyannot.pkl`` holds the corrected UCF101-24 annotations (gurkirt/corrected-UCF101-Annots). It maps each video to
-``numf``, ``label`` and ``annotations``, which have ``label``, ``sf`` (first frame, 0-based), ``ef`` (exclusive end) and
-``boxes`` (1-based x and y, width and height, in pixels at 320×240, mostly uint8). It has no splits, so it needs
-``annotations.splits``.
 """
 
 import csv
@@ -23,7 +18,7 @@ import numpy as np
 from pipeline_lib.config.data import DatasetConfig
 from pipeline_lib.config.registry import EMPTY
 from pipeline_lib.datasets.annotation_files import DOCUMENT, annotation, csv_lines, named_sources
-from pipeline_lib.datasets.official import official_group, read_hmdb51, read_ucf101_lists
+from pipeline_lib.datasets.official import official_group
 from pipeline_lib.datasets.schema import Box, Keyframe, ListedVideo, Listing
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.platforms import limit_resources
@@ -32,13 +27,6 @@ from pipeline_lib.utils.storage import local_copy
 from pipeline_lib.video.probe_pool import run_in_subprocess
 
 _KEYS = ("labels", "gttubes", "nframes", "train_videos", "test_videos", "resolution")
-# The classes of UCF101's detection task, sorted by name to match the label indices in pyannot.pkl.
-_UCF101_24 = (
-    "Basketball BasketballDunk Biking CliffDiving CricketBowling Diving Fencing FloorGymnastics GolfSwing HorseRiding "
-    "IceDancing LongJump PoleVault RopeClimbing SalsaSpin SkateBoarding Skiing Skijet SoccerJuggling Surfing "
-    "TennisSwing TrampolineJumping VolleyballSpiking WalkingWithDog"
-)
-_UCF101_SIZE = (240, 320)
 # UCF101-24's 6 MB file takes 300 MB to load. A malicious 60-byte pickle can request terabytes.
 _MEMORY_BYTES = {"tubes": 4 << 30, "boxes": 8 << 30}
 _SECONDS = 600.0
@@ -97,8 +85,6 @@ def _plain_tubes(content: dict[str, Any]) -> dict[str, Any]:
     ``gttubes`` becomes video → (class name, rows) of each tube. A row is the 0-based frame and the normalized corners.
     ``splits`` has one mapping of video → subset per split.
     """
-    if content and all(isinstance(entry, dict) and "annotations" in entry for entry in content.values()):
-        content = _corrected(content)
     missing = [key for key in _KEYS if key not in content]
     if missing:
         return {"problem": f"it lacks {', '.join(missing)}"}
@@ -121,53 +107,23 @@ def _plain_tubes(content: dict[str, Any]) -> dict[str, Any]:
     return plain
 
 
-def _corrected(content: dict[str, Any]) -> dict[str, Any]:
-    """Convert ``pyannot.pkl`` to the ACT format, with empty splits."""
-    tubes: dict[str, dict[int, list[np.ndarray]]] = {}
-    for video, entry in content.items():
-        by_class = tubes.setdefault(video, {})
-        for tube in entry["annotations"]:
-            # Cast first: in uint8, x + width would overflow.
-            x, y, width, height = np.asarray(tube["boxes"], np.float64).reshape(-1, 4).T
-            frames = np.arange(int(tube["sf"]), int(tube["ef"]))[: len(x)] + 1.0
-            inclusive = np.stack([frames, x - 1, y - 1, x + width - 2, y + height - 2], axis=1)
-            by_class.setdefault(int(tube["label"]), []).append(inclusive)
-    return {
-        "labels": _UCF101_24.split(),
-        "gttubes": tubes,
-        "nframes": {video: entry["numf"] for video, entry in content.items()},
-        "resolution": dict.fromkeys(content, _UCF101_SIZE),
-        "train_videos": [],
-        "test_videos": [],
-    }
-
-
 def _name(value: Any) -> str:
     if not isinstance(value, str):
         raise TypeError(f"a {type(value).__name__} stands in the place of a name")
     return value
 
 
-def read_ucf101_24(dataset: DatasetConfig) -> Listing:
+def read_tubes(dataset: DatasetConfig) -> Listing:
     """Read tubes as videos, keyframes and boxes. The test sets become ``validation``.
 
     Every frame is a keyframe, with the status ``empty`` if it has no tube. A box's ``time`` is its 0-based frame index,
-    and ``person`` is the index of its tube in the video. Videos are looked up as ``Class/name`` or ``name``. For a file
-    without splits, ``annotations.splits`` is a directory with UCF101's ``trainlist01.txt`` and ``testlist01.txt``.
+    and ``person`` is the index of its tube in the video. Videos are looked up as ``Class/name`` or ``name``.
     """
     path = annotation(dataset, "boxes")
     content = load_pickle(path, "tubes")
-    paths = [path]
     splits = content["splits"][: dataset.num_splits]
-    if dataset.annotations.get("splits"):
-        official = read_ucf101_lists(annotation(dataset, "splits"), dataset.num_splits)
-        paths += official.paths
-        splits = []
-        for split in range(dataset.num_splits):
-            splits.append({name.rsplit(".", 1)[0]: row[split] for name, row in official.subsets.items() if row[split]})
     if len(splits) < dataset.num_splits:
-        hint = "" if splits else "; annotations.splits must name the folder with trainlist01.txt and testlist01.txt"
-        raise UserError(f"{path} has {len(splits)} split(s), num_splits asks for {dataset.num_splits}{hint}.")
+        raise UserError(f"{path} has {len(splits)} split(s), num_splits asks for {dataset.num_splits}.")
 
     videos = []
     boxes = []
@@ -182,66 +138,7 @@ def read_ucf101_24(dataset: DatasetConfig) -> Listing:
             for frame, *corners in rows:
                 x1, y1, x2, y2 = (min(max(corner, 0.0), 1.0) for corner in corners)
                 boxes.append(Box(video, frame, x1, y1, x2, y2, label, person))
-    return Listing(videos, named_sources(paths), content["labels"], boxes, keyframes, counts_frames=True)
-
-
-def read_jhmdb(dataset: DatasetConfig) -> Listing:
-    """Read ``annotations.boxes`` (``JHMDB-GT.pkl``), or ``annotations.masks`` with ``annotations.splits``.
-
-    ``masks`` is the ``puppet_mask`` directory. It contains ``{class}/{video}/puppet_mask.mat`` or
-    ``{class}/{video}.mat``, each with a ``part_mask`` of shape (H, W, T). ``splits`` contains HMDB51-style
-    ``{class}_test_split1.txt`` files. Some clips have fewer masks than frames. Frames without a mask are not keyframes
-    here, whereas the pickle repeats the last mask.
-    """
-    if dataset.annotations.get("boxes"):
-        return read_ucf101_24(dataset)
-    if not dataset.annotations.get("masks") or not dataset.annotations.get("splits"):
-        raise UserError(
-            f"jhmdb needs annotations.boxes (JHMDB-GT.pkl), or annotations.masks and .splits; see {DOCUMENT}."
-        )
-    from scipy.ndimage import find_objects
-
-    listing = read_hmdb51(dataset)
-    folder = annotation(dataset, "masks")
-    paths = []
-    boxes = []
-    keyframes = []
-    videos = []
-    for video in listing.videos:
-        candidates = [folder / video.id / "puppet_mask.mat", folder / f"{video.id}.mat"]
-        path = next((candidate for candidate in candidates if candidate.is_file()), None)
-        if path is None:
-            videos.append(video._replace(reason="missing mask: no puppet_mask.mat of this clip"))
-            continue
-        paths.append(path)
-        videos.append(video)
-        masks = _read_masks(path)
-        height, width, num_frames = masks.shape
-        # Each frame's mask is an object of its own.
-        for frame, extent in enumerate(find_objects(masks * np.arange(1, num_frames + 1), num_frames)):
-            if extent is None:
-                keyframes.append(Keyframe(video.id, float(frame), EMPTY))
-            else:
-                y, x, _ = extent
-                corners = (x.start / width, y.start / height, x.stop / width, y.stop / height)
-                boxes.append(Box(video.id, float(frame), *corners, video.labels[0], 0))
-    sources = named_sources([*listing.sources.values(), *paths])
-    return Listing(videos, sources, listing.classes, boxes, keyframes, counts_frames=True)
-
-
-def _read_masks(path: Path) -> np.ndarray:
-    """Read a puppet mask as bool (H, W, T)."""
-    from scipy.io import loadmat
-
-    try:
-        masks = np.atleast_3d(loadmat(path, variable_names=["part_mask"])["part_mask"]) > 0
-        # This fails if there are more than three axes.
-        return masks.reshape(masks.shape[:3])
-    # A corrupt file can raise any exception.
-    except Exception as error:
-        raise UserError(
-            f"{path} holds no part_mask ({type(error).__name__}: {error!s:.200}); see {DOCUMENT}."
-        ) from error
+    return Listing(videos, named_sources([path]), content["labels"], boxes, keyframes, counts_frames=True)
 
 
 class DetectedBox(NamedTuple):
