@@ -16,6 +16,9 @@ class Detection(ObjectiveSettings):
 
     name: Literal["detection"] = "detection"
     module: ClassVar[str] = "pipeline_lib.objectives.detection"
+    task: ClassVar[str] = "detection"
+    aux_head: ClassVar[str] = "pipeline_lib.tasks.detection.roi_head"
+    needs_keyframes: ClassVar[bool] = True
     has_classifier: ClassVar[bool] = False
     modalities: ClassVar[tuple[str, ...]] = ("rgb", "flow", "rgb+flow")
     unsuited: ClassVar[dict[str, str]] = {
@@ -35,21 +38,6 @@ class Detection(ObjectiveSettings):
     activation: Literal["sigmoid", "softmax"] = "sigmoid"
     """``sigmoid`` for multi-label actions (AVA); ``softmax`` for one action or background (JHMDB, UCF101-24)."""
     training_boxes: TrainingBoxes = TrainingBoxes()
-
-    @property
-    def task(self) -> str | None:
-        """The detection task."""
-        return "detection"
-
-    @property
-    def aux_head(self) -> str | None:
-        """Module of the RoI head."""
-        return "pipeline_lib.tasks.detection.roi_head"
-
-    @property
-    def needs_keyframes(self) -> bool:
-        """True: each sample is a keyframe."""
-        return True
 
     @property
     def learned_boxes(self) -> TrainingBoxes:
@@ -73,6 +61,9 @@ class JointDetection(Detection):
 
     name: Literal["joint_detection"] = "joint_detection"  # type: ignore[assignment]
     module: ClassVar[str] = "pipeline_lib.objectives.joint_detection"
+    aux_head: ClassVar[str] = "pipeline_lib.tasks.detection.rcnn_head"
+    proposes_boxes: ClassVar[bool] = True
+    random_start: ClassVar[dict[str, str]] = {"image_init": "random"}
     modalities: ClassVar[tuple[str, ...]] = ("rgb", "rgb+flow")
     aux_head_keys: ClassVar[set[str]] = Detection.aux_head_keys | {
         "image_depth",
@@ -97,16 +88,6 @@ class JointDetection(Detection):
     """Train on whole frames of size ``sampling.resize`` instead of square crops."""
 
     @property
-    def aux_head(self) -> str | None:
-        """Module of the keyframe ResNet, the region proposal network and the RoI head."""
-        return "pipeline_lib.tasks.detection.rcnn_head"
-
-    @property
-    def proposes_boxes(self) -> bool:
-        """True: the model proposes its own boxes."""
-        return True
-
-    @property
     def uses_whole_frames(self) -> bool:
         """The configured ``whole_frames``."""
         return self.whole_frames
@@ -122,11 +103,6 @@ class JointDetection(Detection):
         """ImageNet weights for the keyframe ResNet, unless it is randomly initialized."""
         source = f"imported/torchvision/resnet{self.image_depth}"
         return {"image_network": source} if self.image_init == "imagenet" else {}
-
-    @property
-    def random_start(self) -> dict[str, str]:
-        """Overrides that initialize the keyframe ResNet randomly."""
-        return {"image_init": "random"}
 
     @model_validator(mode="after")
     def _check_image_width(self) -> "JointDetection":

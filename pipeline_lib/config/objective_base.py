@@ -37,12 +37,18 @@ class ObjectiveSettings(Section):
     """Whether the model starts as a copy of its teacher, except for the tensors whose shapes differ."""
     needs_flow: ClassVar[bool] = False
     """Whether the motion used by the loss must be optical flow."""
+    needs_keyframes: ClassVar[bool] = False
+    """Whether samples are keyframes with boxes instead of videos."""
+    proposes_boxes: ClassVar[bool] = False
+    """Whether the model proposes its own boxes instead of receiving them as input."""
     modalities: ClassVar[tuple[str, ...]] = ("rgb", "flow")
     """Supported input modalities."""
     unsuited: ClassVar[dict[str, str]] = {}
     """Unsupported augmentations (``rand_augment``, ``random_erasing``, ``mixup``), each with the reason."""
     aux_head_keys: ClassVar[set[str]] = set()
     """The settings that define the architecture of ``aux_head``. They are saved with the weights."""
+    random_start: ClassVar[dict[str, str]] = {}
+    """Overrides that replace ``first_weights`` by a random initialization, applied under ``init_from: random``."""
 
     @property
     def task(self) -> str | None:
@@ -100,19 +106,9 @@ class ObjectiveSettings(Section):
         return False
 
     @property
-    def needs_keyframes(self) -> bool:
-        """Whether samples are keyframes with boxes instead of videos."""
-        return False
-
-    @property
     def learned_boxes(self) -> TrainingBoxes:
         """The boxes used for training at each keyframe."""
         return TrainingBoxes()
-
-    @property
-    def proposes_boxes(self) -> bool:
-        """Whether the model proposes its own boxes instead of receiving them as input."""
-        return False
 
     @property
     def uses_whole_frames(self) -> bool:
@@ -145,11 +141,6 @@ class ObjectiveSettings(Section):
         return {}
 
     @property
-    def random_start(self) -> dict[str, str]:
-        """Overrides that initialize those submodules randomly, applied under ``init_from: random``."""
-        return {}
-
-    @property
     def passes(self) -> int:
         """Cost of a training step in forward passes. A backward pass counts as two."""
         return 1 if self.is_frozen else 3
@@ -165,10 +156,7 @@ class ObjectiveSettings(Section):
         if recipe.epochs is not None and self.needs_keyframes:
             yield "epochs", f"the objective `{self.name}` samples keyframes, and epochs count videos; set steps"
         if recipe.class_balanced and self.needs_keyframes:
-            yield (
-                "class_balanced",
-                f"the objective `{self.name}` samples keyframes, not videos; set false",
-            )
+            yield "class_balanced", f"the objective `{self.name}` samples keyframes, not videos; set false"
         if recipe.precise_bn_batches and self.is_frozen:
             yield "precise_bn_batches", "a frozen backbone keeps its BatchNorm statistics; set 0"
         for name, reason in self.unsuited.items():

@@ -290,6 +290,11 @@ class Backbone(nn.Module):
         return self.family == "xclip" or not self.input.num_frames
 
     @property
+    def pools_motion(self) -> bool:
+        """Whether ``pooled`` also pools by motion, which needs the intermediate layers of each frame."""
+        return self.embeds_frames and self.has_intermediates
+
+    @property
     def has_pooler(self) -> bool:
         """Whether frames are embedded by the model's own pooling layer."""
         return self.family in _POOLED
@@ -305,21 +310,19 @@ class Backbone(nn.Module):
         """Map clips in [-1, 1] to the model's input (B, T, 3, H, W)."""
         return (clip_BCTHW.transpose(1, 2) * self.scale + self.shift).contiguous()
 
-    def pooled(self, clip_BCTHW: Tensor, pools_motion: bool) -> dict[str, Tensor]:
+    def pooled(self, clip_BCTHW: Tensor) -> dict[str, Tensor]:
         """Embed clips, and pool their features over space and time.
 
         Args:
             clip_BCTHW: float32 RGB clips in [-1, 1].
-            pools_motion: Also pool by motion, if the model exposes its intermediate layers.
 
         Returns:
             Features (B, D) by name: ``global`` and, with motion pooling, ``moving`` and ``trend``.
         """
         video = self.normalize(clip_BCTHW)
-        pools_motion = pools_motion and self.embeds_frames and self.has_intermediates
-        features, layers = self._embed(video, pools_motion)
+        features, layers = self._embed(video, self.pools_motion)
         pooled = {"global": features}
-        if pools_motion:
+        if self.pools_motion:
             # Later layers have traded local shape, such as a posture, for the categories of their pretraining.
             pooled["moving"] = motion_pool(layers[len(layers) // 2], video).mean(dim=1)
             late_layers = (layers[3 * len(layers) // 4], layers[-1])
@@ -439,8 +442,7 @@ class FrozenBackbone(nn.Module):
         self.num_frames, self.side = self.backbone.view_shape
         self.int8 = int8
         is_vjepa = self.backbone.family == "vjepa2"
-        pools_motion = is_vjepa or (self.backbone.embeds_frames and self.backbone.has_intermediates)
-        self.outputs = ("global", "moving", "trend") if pools_motion else ("global",)
+        self.outputs = ("global", "moving", "trend") if is_vjepa or self.backbone.pools_motion else ("global",)
 
         if is_vjepa:
             self._shrink_vjepa()
@@ -496,7 +498,7 @@ class FrozenBackbone(nn.Module):
             if self.backbone.family == "vjepa2":
                 pooled = self._pool_vjepa(normalized)
             else:
-                pooled = self.backbone.pooled(normalized, pools_motion=True)
+                pooled = self.backbone.pooled(normalized)
         return {kind: features.float() for kind, features in pooled.items()}
 
     def forward(self, clip: Tensor) -> dict[str, Tensor]:

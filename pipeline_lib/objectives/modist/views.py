@@ -118,20 +118,11 @@ class PairedClips(TrainingClips):
             for start in starts
         ]
 
-    def visual_request(self, video: int, sample: int, view: int) -> ClipRequest:
-        """Sample the start, crop and flip of an RGB clip.
-
-        Args:
-            video: The video's row in the index.
-            sample: The global sample index, which seeds the draws.
-            view: 0 for the query, 1 for the key.
-        """
-        return self._random_clip(video, sample, self.reader.index.labels[video][:1], stream=1 + view)
-
     def requests(self, sample: int) -> tuple[list[ClipRequest], list[ClipRequest]]:
         """Return the (RGB, motion) requests for both views of a sample. The latter is empty for RGB only."""
         video = self.orders.video(sample)
-        visual = [self.visual_request(video, sample, view) for view in range(NUM_VIEWS)]
+        labels = self.reader.index.labels[video][:1]
+        visual = [self._random_clip(video, sample, labels, stream=1 + view) for view in range(NUM_VIEWS)]
         if not self.settings.reads_motion:
             return visual, []
         motion = self.motion_requests(video, sample)
