@@ -66,6 +66,8 @@ def _cell(report: Report, cell: Cell, metric: str, footnotes: Footnotes) -> Pape
         std = std and factor * std
     precision = 1 if cell.reported is None else decimals(cell.reported)
     reported = NONE if cell.reported is None else f"{cell.reported:.{precision}f}"
+    if cell.experiment is not None and experiment is None:
+        return PaperCell(reported, "left out")
     if math.isnan(value):
         return PaperCell(reported)
     ours = f"{value:.{precision}f}" + ("" if std is None else f" ± {std:.{precision}f}")

@@ -107,3 +107,10 @@ def test_the_table_is_on_the_page_and_in_the_terminal(report: Report, tmp_path: 
     text = paper_text(paper_views(report)[0])
     assert "D3D, Table 2: Kinetics-400" in text.splitlines()[0]
     assert "quoted: Wang et al. 2016" in text
+
+
+def test_a_published_result_without_a_run_cannot_be_taken_for_ours(report: Report) -> None:
+    row = TABLE.rows[1].model_copy(update={"experiment": "not_in_the_target"})
+    spec = report.spec.model_copy(update={"tables": {"table": TABLE.model_copy(update={"rows": [row]})}})
+    (view,) = paper_views(collect(spec, report.layout.root))
+    assert "74.0 / left out" in paper_text(view)
