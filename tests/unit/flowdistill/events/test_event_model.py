@@ -4,6 +4,7 @@ import json
 import re
 import subprocess
 import sys
+from dataclasses import fields
 from pathlib import Path
 
 import cv2
@@ -57,7 +58,8 @@ def reversing(tmp_path_factory):
 
 
 def read_results(weights: Path) -> EventEvaluation:
-    return EventEvaluation(**json.loads(weights.with_name("results.json").read_bytes()))
+    values = json.loads(weights.with_name("results.json").read_bytes())
+    return EventEvaluation(**{field.name: values[field.name] for field in fields(EventEvaluation)})
 
 
 def predicted_events(result: flowdistill.FitResult) -> list[tuple[float, float]]:
