@@ -164,10 +164,10 @@ def _write_weights(path: Path, fitted: "Fitted", spec: FitSpec, results_digest: 
 
     rows = read_table(spec.manifest / MANIFEST).to_pandas()
     trained = set(rows.loc[rows[f"subset_{spec.final_split}"] == "train", "id"]).difference(spec.rejected)
-    training_footage = sorted(footage.key for id, footage in spec.footage.items() if id in trained)
+    segments = [(footage.content, footage.start, footage.end) for id, footage in spec.footage.items() if id in trained]
 
     metadata = {"config": fitted.config.model_dump(mode="json"), "evaluations": evaluations(fitted.results)}
-    save_weights(path, fitted.tensors, metadata | {"training_footage": training_footage, "provenance": provenance})
+    save_weights(path, fitted.tensors, metadata | {"training_segments": segments, "provenance": provenance})
 
 
 def save_model(spec: FitSpec, options: FitOptions, fitted: "Fitted") -> None:

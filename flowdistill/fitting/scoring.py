@@ -180,9 +180,15 @@ def _evaluate(scorers: Sequence[Scorer], spec: FitSpec, output: Path | None) -> 
         raise UserError(f"No labeled video is usable. {unusable}")
 
     scores = [scorer.score(rows) for scorer in scorers]
-    noun = scores[0].results.noun
+    results = scores[0].results
+    noun = results.noun
     scope = "" if subset == "train" else f"the {subset} set of "
     notes = [f"Evaluated on {scope}{counted(len(rows), noun)} in {counted(rows['group'].nunique(), 'group')}."]
+    if results.metric == "top1" and (rows["labels"].map(len) != 1).any():
+        problems.append(
+            "The labels are multi-label, but the model predicts exactly one class. Any of a clip's labels counts as "
+            "correct, and a clip with none of the classes counts as a mistake."
+        )
     if rejected:
         problems.append(f"{counted(len(rejected), f'unusable {noun}')} had to be left out: {unusable}.")
     for scorer in scorers:
@@ -216,12 +222,13 @@ def _unknown_classes(model: Predictor, rows: pd.DataFrame) -> list[str]:
 
 
 def _trained_on(model: Predictor, rows: pd.DataFrame, spec: FitSpec) -> list[str] | None:
-    """List the ids of the rows that a model was trained on, or return None if its record cannot tell."""
+    """List the ids of the rows that share frames with a model's training set. Return None if its record cannot tell."""
+    rows = rows.assign(content=[spec.footage[id].content for id in rows.index])
     ids: set[str] = set()
     for member in model.members:
-        if "training_footage" in member.metadata:
-            keys = set(member.metadata["training_footage"])
-            ids.update(id for id in rows.index if spec.footage[id].key in keys)
+        if "training_segments" in member.metadata:
+            listed = pd.DataFrame(member.metadata["training_segments"], columns=["content", "start", "end"])
+            ids.update(_overlapping(rows, listed, "content"))
             continue
 
         # An experiment names its manifest, which is of use only if it has not changed since the training.
@@ -234,8 +241,17 @@ def _trained_on(model: Predictor, rows: pd.DataFrame, spec: FitSpec) -> list[str
         listed = read_table(layout.manifest(training["dataset"])).to_pandas()
         listed = listed[(listed[f"subset_{training['split']}"] == "train") & (listed["reason"] == "")]
         for column in ("path", "content_digest"):
-            ids.update(rows.reset_index().merge(listed[[column, "start", "end"]])["id"])
+            ids.update(_overlapping(rows, listed, column))
     return sorted(ids)
+
+
+def _overlapping(rows: pd.DataFrame, others: pd.DataFrame, column: str) -> pd.Series:
+    """Return the ids of the rows that overlap in time with one of ``others`` that has the same value in ``column``."""
+    others = others[[column, "start", "end"]].astype({"end": float})
+    pairs = rows.reset_index().merge(others, on=column, suffixes=("", "_other"))
+    # A whole video ends at NaN, so it is never apart from another part of its file.
+    is_apart = (pairs["end"] <= pairs["start_other"]) | (pairs["end_other"] <= pairs["start"])
+    return pairs.loc[~is_apart, "id"]
 
 
 def _present(

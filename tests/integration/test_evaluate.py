@@ -66,6 +66,27 @@ def test_no_video_is_dropped_or_leaked_silently(project: Path, model: Predictor,
     assert all(word in str(result) for word in ("hover", "rise/broken", "always"))
 
 
+def test_a_segment_is_trained_on_if_it_shares_frames_with_a_training_segment(project: Path, tmp_path: Path) -> None:
+    table = pd.read_csv(project / "labels.csv").query("subset == 'train'").assign(start=0.0, end=0.4)
+    model = fit(table, tmp_path, videos=project, kind="clips", backbone="none", cores=1).model
+
+    whole = table.head(1).drop(columns=["start", "end"])
+    cases = [(whole, True), (whole.assign(start=0.2, end=0.7), True), (whole.assign(start=0.4, end=0.8), False)]
+    for labels, is_leaked in cases:
+        warnings = evaluate(model, labels, videos=project).warnings
+        assert any("trained on" in warning for warning in warnings) == is_leaked
+
+
+def test_a_single_label_model_says_how_it_is_scored_on_multi_label_clips(project: Path, model: Predictor) -> None:
+    table = pd.DataFrame({"path": [f"clips/rise/rise0{seed}x.mp4" for seed in (6, 7)], "label": ["fall|rise", "-"]})
+    result = evaluate(model, table, videos=project)
+    assert result.metrics["top1"] == 0.5
+    assert any("multi-label" in warning for warning in result.warnings)
+
+    result = evaluate(model, table.assign(label="rise"), videos=project)
+    assert not any("multi-label" in warning for warning in result.warnings)
+
+
 def test_classes_are_matched_by_name(project: Path, model: Predictor) -> None:
     table = pd.DataFrame({"path": [str(project / f"clips/rise/rise0{seed}x.mp4") for seed in (6, 7)], "label": "rise"})
     assert evaluate(model, table).metrics["top1"] == 1

@@ -155,7 +155,7 @@ def read_labels(options: FitOptions, min_classes: int = 2) -> Labels:
     """
     for path in map(as_path, options.all_labels):
         if not path.exists():
-            raise UserError(f"{path} does not exist. Name your labels with `flowdistill fit LABELS -o RUN`.")
+            raise UserError(f"{path} does not exist. Pass the path of your labels. To refit a run on them, add -o RUN.")
     path = as_path(options.labels)
     dataset = _folder_dataset(path, options) if path.is_dir() and not options.more_labels else table_dataset(options)
 
