@@ -47,10 +47,12 @@ def resume_conflict(layout: Layout, job: Job, describe: Callable[[dict[str, Any]
     if resume is None:
         return ""
 
-    uses = [earlier for earlier in earlier_jobs(layout, job.name) if earlier["parameters"].get("resume") == resume]
+    # The labels in `videos` follow the experiment's dataset, so they do not identify the entry.
+    videos = resume["videos"]
+    jobs = earlier_jobs(layout, job.name)
+    uses = [earlier for earlier in jobs if earlier["parameters"].get("resume", {}) | {"videos": videos} == resume]
     # A code edit has its own question, whose answer may be to keep the result.
     changes = [describe_changes(use, describe(use) | {"code": use["code"]}) for use in uses]
-    videos = resume["videos"]
     if changes and all(changes):
         problem = f"the training has changed since this entry was first used ({changes[0]})"
     elif "attempt" not in resume and videos.items() - describe({"inputs": videos})["inputs"].items():

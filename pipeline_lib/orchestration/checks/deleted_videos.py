@@ -116,14 +116,17 @@ def _lost_ids(
             touched.append(video)
 
     # A changed file may be a deliberate replacement, and only decoding it tells.
-    changed = [video for video in resized + touched if not video.reason][:_MAX_PROBES]
+    max_probes = 0 if dataset.probe == "none" else _MAX_PROBES
+    changed = [video for video in resized + touched if not video.reason][:max_probes]
     probes, _ = probe_all(changed, index, dataset, None, 1)
-    lost += rejection_reasons(changed if probes else [], probes, dataset)
-    lost += [video.id for video in resized[_MAX_PROBES:]]
+    lost += rejection_reasons(changed, probes, dataset)
+    lost += [video.id for video in resized[max_probes:]]
 
-    file_names = {Path(path).stem for path in index.files()}
+    # A video may have been moved, but not to the file of another video, such as its namesake in another class folder.
+    spare_names = {Path(path).stem for path in set(index.files()) - {video.path for video in listed}}
     unlisted = sorted(recorded.keys() - {video.id for video in listed})
-    removed = [id for id in unlisted if Path(recorded[id]["path"] or id).stem not in file_names]
+    removed = [id for id in unlisted if Path(recorded[id]["path"] or id).stem not in spare_names]
+    removed = [id for id in removed if readable_status(recorded[id]["path"]) is None]
     is_intended = only_listed or len(removed) <= max(_INTENDED_DELETIONS, _INTENDED_FRACTION * len(recorded))
     return lost if is_intended else lost + removed
 

@@ -197,6 +197,33 @@ def test_a_dataset_without_annotations_may_lose_only_a_few_videos(
     assert not pending(lab.plan(as_folder, KEEP))
 
 
+def test_a_namesake_in_another_class_folder_does_not_stand_in_for_a_video(repository: Path, tmp_path: Path) -> None:
+    lab = Lab(repository, tmp_path)
+    (tmp_path / "videos/new.mp4").unlink()
+    for index, (name, (label, _)) in enumerate(ROWS.items()):
+        (tmp_path / "videos" / label).mkdir(exist_ok=True)
+        (tmp_path / "videos" / f"{name}.mp4").rename(tmp_path / "videos" / label / f"{index // 2}.mp4")
+    as_folder = dataset(format="folder", annotations={"train": None}, infer_groups=False)
+    update(lab.plan(as_folder), *frames(lab.plan(as_folder)))
+
+    for name in ("a/0", "a/1", "b/2", "b/3"):
+        (tmp_path / f"videos/{name}.mp4").unlink()
+    with pytest.raises(UserError, match=r"4 videos.*keep_manifest"):
+        pending(lab.plan(as_folder))
+
+
+def test_a_truncated_video_stops_the_run_even_if_videos_are_not_probed(repository: Path, tmp_path: Path) -> None:
+    lab = Lab(repository, tmp_path)
+    unprobed = dataset(probe="none")
+    update(lab.plan(unprobed), *frames(lab.plan(unprobed)))
+
+    # A new manifest would record the new size, after which `gc` would take the video for intact.
+    DAMAGES["truncated"](tmp_path / "videos/train0.mp4")
+    with pytest.raises(UserError, match="keep_manifest"):
+        pending(lab.plan(unprobed))
+    assert pending(lab.plan(unprobed, {"allow_data_loss": True}))
+
+
 def test_a_lost_shard_needs_only_its_own_videos(lab: Lab) -> None:
     plan = lab.plan(KEEP)
     frames(plan)[0].unlink()

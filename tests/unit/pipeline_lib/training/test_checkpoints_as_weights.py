@@ -222,6 +222,10 @@ def test_other_training_videos_or_frames_need_a_new_attempt(lab: Lab, capsys: py
     update(plan, plan.layout.report("teacher_demo"))
     assert re.search("1-1 was resumed from step 1 .* held out", plan.layout.report("teacher_demo").read_text())
 
+    other = {"datasets": {"other": lab.changes()["datasets"]["mine"]}}
+    with pytest.raises(UserError, match="attempt to 3"):
+        check(lab.plan(teacher(dataset="other"), other, entry))
+
     plan = lab.plan(teacher(), entry, {"frame_formats": {"short64_native": {"jpeg_quality": 50}}})
     with pytest.raises(UserError, match="attempt to 3"):
         check(plan)
