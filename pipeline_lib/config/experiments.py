@@ -90,7 +90,7 @@ class ReleasedCheckpoint(Section):
 class Experiment(Section):
     """A training setup, run once per split and seed."""
 
-    # config_loader/load.py resolves and removes these two. They are declared for the schemas.
+    # orchestration/load_config.py resolves and removes these two. They are declared for the schemas.
     extends: str | None = None
     """Experiment whose settings this one inherits and overrides, except ``description``, ``sweep`` and ``released``."""
     sweep: dict[str, list[Any]] = {}
