@@ -106,10 +106,9 @@ def write_video(path: Path, frames: Iterator[np.ndarray], fps: float) -> None:
             # 4:2:0 chroma subsampling requires even dimensions.
             even = np.ascontiguousarray(image[: image.shape[0] // 2 * 2, : image.shape[1] // 2 * 2])
             if stream is None:
-                stream = container.add_stream("libx264", rate=Fraction(fps).limit_denominator(1001))
-                stream.height, stream.width = even.shape[:2]
-                stream.pix_fmt = "yuv420p"
-                stream.options = {"crf": "18"}
+                rate = Fraction(fps).limit_denominator(1001)
+                height, width = even.shape[:2]
+                stream = container.add_stream("libx264", rate, {"crf": "18"}, width=width, height=height)
             container.mux(stream.encode(av.VideoFrame.from_ndarray(even, format="rgb24")))
         if stream is not None:
             container.mux(stream.encode())

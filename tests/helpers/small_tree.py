@@ -204,6 +204,7 @@ def make_run(layout: Layout, spec: TrainingSpec, classes: Sequence[str] = CLASSE
                 "inputs": inputs,
                 "beside": {layout.key(summary): artifact_digest(summary)} if summary.exists() else {},
                 "version": "0.1.0",
+                "code": {"version": 1, "edits": {}},
                 "versions": {"torch": torch.__version__},
                 **companion_digests([folder / "metrics.jsonl"]),
             },

@@ -52,7 +52,7 @@ EXPORT_TO_NPZ = (
 )
 
 # The official names in alphabetical order, which is that of data/label_map_600.txt in google-deepmind/kinetics-i3d.
-_KINETICS600_CLASSES = Path(__file__).with_name("kinetics600_classes.txt")
+DATA_FILES = ("kinetics600_classes.txt",)
 
 # Keys that a checkpoint may omit: unused BatchNorm counters and the input normalization.
 OPTIONAL = ("num_batches_tracked", "input_scale", "input_shift")
@@ -235,7 +235,7 @@ def fit(
 def classes(source: Source) -> list[str] | None:
     """Return the class names of a pretrained video model, or None if unknown."""
     if source.is_kinetics600:
-        return _KINETICS600_CLASSES.read_text(encoding="utf-8").splitlines()
+        return Path(__file__).with_name(DATA_FILES[0]).read_text(encoding="utf-8").splitlines()
     weights_name = source.torchvision or source.classes_as
     if weights_name is None or source.two_dimensional:
         return None

@@ -105,7 +105,7 @@ def test_a_node_gets_the_task_that_was_submitted(tmp_path: Path) -> None:
     for task in (
         Classify(models=["a"], average="scores", num_clips=None, num_crops=None, top=None),
         Embed(model="a"),
-        Extract(model="a", flow=None, stride=16, window=None, transpose=False, folder=tmp_path),
+        Extract(model="a", flow=None, stride=16, window=None, transpose=False, folder=tmp_path, depth=1),
     ):
         job = ShardJob(task=task, options=ModelOptions(), directory=tmp_path, model_digest="")
         assert ShardJob.model_validate_json(job.model_dump_json()).task == task

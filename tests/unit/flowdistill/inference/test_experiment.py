@@ -294,7 +294,7 @@ def test_a_wrong_path_is_distinguished_from_an_untrained_run(tmp_path: Path, mon
     monkeypatch.chdir(tmp_path)
     for folder in (Path("empty"), Path("started"), Layout(Path("output")).experiment("started", 1, 0)):
         folder.mkdir(parents=True)
-    problems = {"runs/a": "not exist", "runs/z": "not exist", "empty": "no model", "started": "1-0", "new": "1-0"}
+    problems = {"runs/a": "a is missing", "runs/z": "z is missing", "empty": "no model", "started": "1-0", "new": "1-0"}
     for name, problem in problems.items():
         with pytest.raises(UserError, match=problem):
             load_model(name)

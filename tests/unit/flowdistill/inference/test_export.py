@@ -1,5 +1,6 @@
 """Test the export command: safetensors, the model card, and parity between ONNX Runtime and PyTorch."""
 
+import io
 import json
 import math
 import re
@@ -264,7 +265,7 @@ def test_traced_padding_matches_tensorflow_same_padding(kernel: int, stride: int
         assert same_pads([size, 5], [kernel, 1], [stride, 1]) == [0, 0, total // 2, math.ceil(total / 2)]
 
 
-@pytest.mark.filterwarnings("ignore::torch.jit.TracerWarning", "ignore:`torch.jit.trace:DeprecationWarning")
+@pytest.mark.filterwarnings("ignore")
 @pytest.mark.parametrize("padding", ["same", "symmetric"])
 def test_traced_layers_are_correct_for_other_input_sizes(padding: str) -> None:
     torch.manual_seed(0)
@@ -274,8 +275,11 @@ def test_traced_layers_are_correct_for_other_input_sizes(padding: str) -> None:
         PaddedMaxPool3d((3, 3, 2), (1, 2, 2), padding),
         InceptionHead(3, 4, dropout=0, temporal_kernel=2),
     ):
-        traced = torch.jit.trace(traceable(layer), torch.zeros(1, 3, 5, 5, 6), check_trace=False)
-        torch.testing.assert_close(traced(clips), layer(clips))
+        traced = io.BytesIO()
+        options = {"input_names": ["clip"], "dynamic_axes": {"clip": [0, 2, 3, 4]}, "opset_version": 17}
+        torch.onnx.export(traceable(layer), (torch.zeros(1, 3, 5, 5, 6),), traced, dynamo=False, **options)
+        (outputs,) = onnxruntime.InferenceSession(traced.getvalue()).run(None, {"clip": clips.numpy()})
+        torch.testing.assert_close(torch.from_numpy(outputs), layer(clips))
 
 
 @pytest.mark.parametrize(

@@ -269,7 +269,7 @@ def test_invalid_weights_give_a_specific_error(tmp_path: Path, weights: Path, mo
     damaged.write_bytes(good.read_bytes()[:-1000])
     with pytest.raises(UserError, match="PyTorch"):
         load_weights(models.raft_small(weights=None), RAFTParameters(model="small", weights=str(damaged)))
-    state = torch.load(good, map_location="cpu", weights_only=True)
+    state = torch.load(good, map_location="cpu", weights_only=False)
     torch.save(state, damaged)
     if damaged.read_bytes() != good.read_bytes():
         with pytest.raises(UserError, match="princeton-vl"):
