@@ -10,7 +10,7 @@ from typer import Argument, Option
 
 from flowdistill.cli import common
 from pipeline_lib.artifacts.layout import SCORES
-from pipeline_lib.utils.cpu import cores
+from pipeline_lib.utils import cpu
 from pipeline_lib.utils.errors import UserError, nearest
 
 analyze = common.App(name="analyze", help="Compare or export predictions, and evaluate learned features.")
@@ -124,7 +124,7 @@ class FlowOptions:
     )
     normalize_contrast: Annotated[bool, Option("--normalize-contrast", help="Enhance low-contrast video.")] = False
     device: common.Device = "auto"
-    threads: common.Threads = None
+    cores: common.Cores = None
 
     def read(self, video: Path) -> tuple[Any, float]:
         """Return a video's frames and their rate."""
@@ -148,7 +148,7 @@ class FlowOptions:
 
         common.check_motion(option, name, self.frame_offset)
         config = Motion(method=name, frame_offset=self.frame_offset, parameters=parameters)
-        method = create_method(config, choose_device(self.device, without_gpu="warn"), self.threads or cores())
+        method = create_method(config, choose_device(self.device, without_gpu="warn"), self.cores or cpu.cores())
         return method, video_motion(method, frames, self.frame_offset)
 
 
@@ -249,9 +249,12 @@ def _check_clip_output(output: Path, video: Path, num_columns: int | None) -> No
 
 @visualize.command()
 def predicted_flow(
+    model: Annotated[str, Argument(help="A trained flow probe, named as for `predict`.")],
     video: Video,
-    experiment: Annotated[list[str], Option(help="A trained flow probe. Can be repeated.")],
     output: ClipOutput,
+    compare_to: Annotated[
+        list[str] | None, Option(metavar="MODEL", help="Another probe to show. Can be repeated.")
+    ] = None,
     clips: Annotated[Literal["1", "all_frames"], Option(help="The center clip, or the whole video.")] = "1",
     num_columns: NumColumns = None,
     *,
@@ -262,7 +265,7 @@ def predicted_flow(
 
     from pipeline_lib.report.plots.flow_probe import write_predicted_flow
 
-    probes = (options.load(name) for name in experiment)
+    probes = (options.load(name) for name in [model, *(compare_to or [])])
     results = [probe.flow(video, "all_frames" if clips == "all_frames" else 1) for probe in probes]
     write_predicted_flow(output, results, num_columns or 6)
     for result in results:
@@ -272,11 +275,11 @@ def predicted_flow(
 
 @visualize.command()
 def gradcam(
+    model: common.Model,
     video: Video,
-    experiment: common.Experiment,
     output: ClipOutput,
     endpoint: Annotated[str | None, Option(help="Target layer.", show_default="the deepest of at least 4×4")] = None,
-    compare_to: Annotated[str | None, Option(help="A second experiment to show.")] = None,
+    compare_to: Annotated[str | None, Option(metavar="MODEL", help="A second model to show.")] = None,
     compare_endpoint: Annotated[str | None, Option(help="Layer of --compare-to.", show_default="--endpoint")] = None,
     class_name: Annotated[str | None, Option("--class", help="Target class.", show_default="the predicted one")] = None,
     over: Annotated[Literal["space", "space_time"], Option(help="Axes to average the gradients over.")] = "space",
@@ -293,7 +296,7 @@ def gradcam(
 
     from flowdistill.inference.gradcam_figure import gradcam_filmstrip
 
-    cams = [options.load(experiment).gradcam(video, class_name, endpoint, num_clips, over)]
+    cams = [options.load(model).gradcam(video, class_name, endpoint, num_clips, over)]
     if compare_to:
         cams.append(options.load(compare_to).gradcam(video, class_name, compare_endpoint or endpoint, num_clips, over))
     gradcam_filmstrip(cams).write(output, num_columns or 6)

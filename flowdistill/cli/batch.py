@@ -39,7 +39,7 @@ from pipeline_lib.datasets.matching import (
     split_suffix,
     user_files,
 )
-from pipeline_lib.utils.cpu import cores
+from pipeline_lib.utils import cpu
 from pipeline_lib.utils.errors import UserError, first_few
 from pipeline_lib.utils.platforms import IS_WINDOWS, forward_slashes, require_posix
 from pipeline_lib.utils.storage import as_path, is_remote
@@ -220,7 +220,7 @@ class Extract(BaseModel):
             if flow_model.adapter.clip_network("--flow").config.modality != "flow":
                 raise UserError(f"--flow {self.flow}: this model does not take optical flow.")
             models.append(flow_model)
-        num_threads = options.threads or cores()
+        num_threads = options.cores or cpu.cores()
         extractor = Extractor(models, self.stride, self.window, self.transpose, options.device, num_threads)
         extractor.claim(self.folder)
 
@@ -418,7 +418,7 @@ def run_shard(shard: str, log: Path, threads: int) -> None:
     start = time.monotonic()
     outcome = "failed"
     try:
-        worker = job.task.start(replace(job.options, threads=threads))
+        worker = job.task.start(replace(job.options, cores=threads))
         if worker.digest != job.model_digest:
             raise UserError("The model has changed since this run began. Run the same command again.")
         batch.run([shard], worker)

@@ -15,8 +15,8 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 from typer import Argument, Option, Typer
 
 from pipeline_lib.artifacts.layout import Layout
+from pipeline_lib.utils import cpu
 from pipeline_lib.utils.caches import PACKAGE
-from pipeline_lib.utils.cpu import cores
 from pipeline_lib.utils.errors import UserError, nearest
 from pipeline_lib.utils.platforms import check_not_in_use, check_path_length
 from pipeline_lib.utils.suggestions import remember_config, remember_output
@@ -57,7 +57,6 @@ Model = Annotated[
         "weights file, or a name from `weights list`."
     ),
 ]
-Experiment = Annotated[str, Option(help="An experiment, or a model in a folder of `distill`, such as d3d/baseline.")]
 Protocol = Annotated[str | None, Option(help="Evaluation protocol.", show_default="the experiment's")]
 
 VideoFolder = Annotated[
@@ -75,7 +74,7 @@ Root = Annotated[Path, Option(help="The output folder of the workflow.")]
 Plugins = Annotated[list[Path] | None, Option("--plugin", help="A plug-in that defines the model. Can be repeated.")]
 Backbone = Annotated[Path | None, Option(help="Where to find the backbone of a model from `fit`, if you moved it.")]
 Device = Annotated[Literal["auto", "cpu", "cuda"], Option(help="Device to run on.")]
-Threads = Annotated[int | None, Option(min=1, help="The number of CPU threads.", show_default="all")]
+Cores = Annotated[int | None, Option(min=1, help="The number of CPU cores to use.", show_default="all")]
 AsJson = Annotated[bool, Option("--json", help="Print JSON instead of text.")]
 DEFAULT_ROOT = Path("output")
 STDIN = "-"
@@ -183,7 +182,7 @@ class ResultOptions(ConfigOptions):
 class ReplicateOptions(ResultOptions):
     """Options of a command that runs one stage for one replicate."""
 
-    experiment: Experiment
+    experiment: Annotated[str, Option(help="An experiment, or a model in a folder of `distill`, such as d3d/baseline.")]
     split: Annotated[int | None, Option(help="Dataset split.", show_default="the experiment's first")] = None
     seed: Annotated[int | None, Option(help="Seed of the run.", show_default="the experiment's first")] = None
     output: Annotated[Path | None, output_option("Where to write, instead of the run's folder.")] = None
@@ -235,7 +234,7 @@ class ModelOptions(WeightsOptions):
 
     device: Device = "auto"
     plugins: Plugins = None
-    threads: Threads = None
+    cores: Cores = None
     backbone: Backbone = None
 
     def check_names(self, models: Sequence[str]) -> None:
@@ -258,7 +257,7 @@ class ModelOptions(WeightsOptions):
             split=self.split,
             seed=self.seed,
             device=self.device,
-            num_threads=self.threads or cores(),
+            num_threads=self.cores or cpu.cores(),
             plugins=self.plugins or (),
             backbone=self.backbone,
         )

@@ -43,7 +43,7 @@ def evaluate(
     """
     if not labels:
         unused: dict[str, object] = {"compare_to": compare_to, "videos": videos, "classes": classes, "columns": columns}
-        unused |= {"plugin": options.plugins, "threads": options.threads, "backbone": options.backbone}
+        unused |= {"plugin": options.plugins, "cores": options.cores, "backbone": options.backbone}
         common.reject_options("an evaluation without labels", **unused, device=options.device != "auto")
         _check_has_data(model)
         selection = vars(config) | {"root": options.root, "split": options.split, "seed": options.seed}
@@ -59,6 +59,8 @@ def evaluate(
     names = [model, *filter(None, [compare_to])]
     options.check_names(names)
     if output:
+        if output.suffix in (".csv", ".html", ".json") and not output.is_dir():
+            raise UserError(f"--output is a folder for several files. Try --output {output.with_suffix('')}.")
         common.check_output(output / scoring.PREDICTIONS)
     models = [options.load(name) for name in names]
     for predictor, name in zip(models, names, strict=True):

@@ -56,7 +56,7 @@ def fit(
     dry_run: Annotated[
         bool, Option("--dry-run", "-n", help="Only read the labels and check the videos. Store nothing.")
     ] = False,
-    cores: Annotated[int | None, Option(min=1, help="The number of CPU cores to use.", show_default="all")] = None,
+    cores: common.Cores = None,
 ) -> None:
     """Train and evaluate a model on your own clips or long recordings.
 

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 from typer import Argument, Option
 
 from flowdistill.cli import common
-from pipeline_lib.utils.cpu import cores
+from pipeline_lib.utils import cpu
 from pipeline_lib.utils.errors import UserError, counted, first_few
 
 if TYPE_CHECKING:
@@ -216,7 +216,7 @@ def flow(
     *,
     files: FileOptions,
     options: MotionOptions,
-    threads: common.Threads = None,
+    cores: common.Cores = None,
 ) -> int:
     """Compute the optical flow of videos, and write it as denseflow does or as float arrays.
 
@@ -244,7 +244,7 @@ def flow(
 
     destination = Destination(output, files.file_format(kind), files.frames, files.overwrite)
     if shards:
-        summary = export_shards(shards, kind, destination, threads or cores())
+        summary = export_shards(shards, kind, destination, cores or cpu.cores())
     else:
         summary = write_motion(
             paths,
@@ -252,7 +252,7 @@ def flow(
             FrameOptions(options.short_side, size, options.fps, options.normalize_contrast),
             destination,
             device=options.device or "auto",
-            num_threads=threads or cores(),
+            num_threads=cores or cpu.cores(),
             keep_corrupt=options.on_decode_error == "keep",
         )
 

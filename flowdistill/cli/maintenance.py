@@ -12,7 +12,7 @@ from typer import Argument, Option
 
 from flowdistill.cli import common
 from pipeline_lib.artifacts.layout import Layout
-from pipeline_lib.utils.cpu import cores
+from pipeline_lib.utils import cpu
 from pipeline_lib.utils.errors import UserError, first_few, nearest
 
 if TYPE_CHECKING:
@@ -73,7 +73,7 @@ def verify(
     folder: Annotated[
         Path, Argument(help="The output root, a folder in it, or a folder of `distill`.")
     ] = common.DEFAULT_ROOT,
-    threads: common.Threads = None,
+    cores: common.Cores = None,
 ) -> int:
     """Verify the checksums of stored results.
 
@@ -83,7 +83,7 @@ def verify(
     from flowdistill.workflow.verify import verify
 
     distilled = DistillFolder.find(folder)
-    result = verify(distilled.layout.root if distilled else folder, threads or cores())
+    result = verify(distilled.layout.root if distilled else folder, cores or cpu.cores())
     print("\n".join(result.lines()))
     return 0 if result.is_sound else 1
 

@@ -72,7 +72,7 @@ class Model:
     predictor: Predictor
 
     def run(self, *arguments: object, status: int = 0) -> None:
-        assert main(["predict", str(self.path), *map(str, arguments), "--threads", "1"]) == status
+        assert main(["predict", str(self.path), *map(str, arguments), "--cores", "1"]) == status
 
     def table(self, *arguments: object, status: int = 0) -> pd.DataFrame:
         self.run(*arguments, "-o", "out.csv", status=status)

@@ -121,7 +121,7 @@ def test_the_command_compares_two_models(project: Path, tmp_path: Path, monkeypa
             write_video(Path("swapped", other, f"{other}{seed:02d}x.mp4"), square_frames(label, seed))
     fit("swapped", "opposite", backbone="none", cores=1)
 
-    command = ["evaluate", str(project / "run"), str(project / "labels.csv"), "--threads", "1"]
+    command = ["evaluate", str(project / "run"), str(project / "labels.csv"), "--cores", "1"]
     assert run([*command, "--compare-to", "opposite", "-o", "out"]) == 0
     difference, low, high = json.loads(Path("out/evaluation.json").read_text())["difference"]
     assert difference == 0.5 and low < 0 < high
@@ -132,6 +132,9 @@ def test_the_command_compares_two_models(project: Path, tmp_path: Path, monkeypa
         run([*command, "--set", "datasets.mine.videos=[other]"])
     with pytest.raises(UserError, match="LABELS"):
         run(command[:2])
+    with pytest.raises(UserError, match="--output"):
+        run([*command, "-o", "scores.csv"])
+    assert not Path("scores.csv").exists()
 
 
 def test_a_multi_label_model_reproduces_its_report(project: Path, tmp_path: Path) -> None:

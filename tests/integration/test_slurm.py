@@ -561,7 +561,7 @@ def test_an_array_of_flow_commands_computes_each_video_once_and_survives_a_kille
     for seed in range(num_videos):
         frames = np.random.default_rng(seed).integers(0, 256, (num_frames, 48, 64, 3), np.uint8)
         write_video(tmp_path / f"videos/{seed}.mp4", frames)
-    command = f"{sys.executable} -m flowdistill flow videos -o rawframes --method dis --threads 1"
+    command = f"{sys.executable} -m flowdistill flow videos -o rawframes --method dis --cores 1"
     submit = ["sbatch", "--parsable", "--array=1-3", "--mem=1G", "--output=%a.log", "--wrap", command]
     job = subprocess.run(submit, cwd=tmp_path, check=True, capture_output=True, text=True).stdout.strip()
 

@@ -238,7 +238,7 @@ def test_flow_stops_with_ctrl_c_resumes_and_replaces_a_changed_video(tmp_path: P
     write_recording(videos / LABELS["rise"] / "long 鼠.mp4", 0)
     folder = output / LABELS["rise"] / "long 鼠"
 
-    with in_terminal([FLOWDISTILL, "flow", videos, "-o", output, "--frames", "--threads", "1"], tmp_path) as process:
+    with in_terminal([FLOWDISTILL, "flow", videos, "-o", output, "--frames", "--cores", "1"], tmp_path) as process:
         wait_until(lambda: any(output.rglob("flow_x_00010.jpg")) or process.poll() is not None)
         children = psutil.Process(process.pid).children(recursive=True)
         press_ctrl_c(process)

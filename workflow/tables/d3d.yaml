@@ -118,7 +118,7 @@ d3d_figure5:
   rows:
     - label: S3D-G and D3D
       experiment: d3d_flow_probe_pwc_k400
-      command: visualize predicted-flow VIDEO --experiment baseline_flow_probe_pwc_k400 --experiment d3d_flow_probe_pwc_k400 --output flow.png
+      command: visualize predicted-flow baseline_flow_probe_pwc_k400 VIDEO --compare-to d3d_flow_probe_pwc_k400 --output flow.png
     - {label: S3D-G, experiment: baseline_flow_probe_pwc_k400}
 
 d3d_figure6:
@@ -129,7 +129,7 @@ d3d_figure6:
   rows:
     - label: D3D with finetuning
       experiment: d3d_flow_tuned_pwc_3a_k400
-      command: visualize predicted-flow VIDEO --experiment d3d_flow_tuned_pwc_3a_k400 --output flow.png
+      command: visualize predicted-flow d3d_flow_tuned_pwc_3a_k400 VIDEO --output flow.png
     - {label: S3D-G, experiment: baseline_flow_probe_pwc_k400}
     - {label: D3D, experiment: d3d_flow_probe_pwc_k400}
 

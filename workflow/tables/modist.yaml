@@ -423,7 +423,7 @@ modist_figure3:
   rows:
     - label: MoDist
       experiment: modist_ucf101_linear
-      command: "visualize gradcam VIDEO --experiment modist_ucf101_linear --compare-to rgb_only_ucf101_linear --output gradcam.png"
+      command: "visualize gradcam modist_ucf101_linear VIDEO --compare-to rgb_only_ucf101_linear --output gradcam.png"
     - {label: RGB-only, experiment: rgb_only_ucf101_linear}
   compare:
     - [modist_ucf101_linear, rgb_only_ucf101_linear]

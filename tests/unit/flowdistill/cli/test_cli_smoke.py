@@ -150,12 +150,12 @@ CASES = {
         "{video} --methods farneback,frame_difference --max-frames 3 -o methods.png", SYNTHETIC, "methods.png"
     ),
     "visualize predicted-flow": Case(
-        "{video} --experiment probe --num-columns 2 -o probe.png",
+        "probe {video} --num-columns 2 -o probe.png",
         MOTION,
         "probe.png",
         prepare=(f"train --experiment probe {CONFIG} --num-workers 0",),
     ),
-    "visualize gradcam": Case("{video} --experiment rgb --num-columns 2 -o gradcam.png", TRAINED, "gradcam.png"),
+    "visualize gradcam": Case("rgb {video} --num-columns 2 -o gradcam.png", TRAINED, "gradcam.png"),
     "visualize weights": Case("rgb -o weights.png", TRAINED, "weights.png"),
     "visualize plot": Case(f"class-accuracy rgb {CONFIG} -o plot.png", EVALUATED, "plot*.png"),
     "data download": Case("smoke --configfile download.yaml", ("job download",), "output/downloads/*/summary.json"),

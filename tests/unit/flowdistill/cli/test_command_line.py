@@ -97,8 +97,8 @@ def test_invalid_paths_never_cause_a_traceback(
     "command",
     [
         ["visualize", "flow", "clip.mp4", "--output", "clip.mp4"],
-        ["visualize", "gradcam", "clip.mp4", "--experiment", "x", "--output", "./clip.mp4"],
-        ["visualize", "predicted-flow", "clip.mp4", "--experiment", "x", "--output", "clip.mp4"],
+        ["visualize", "gradcam", "x", "clip.mp4", "--output", "./clip.mp4"],
+        ["visualize", "predicted-flow", "x", "clip.mp4", "--output", "clip.mp4"],
         ["analyze", "export-predictions", "scores.h5", "--output", "scores.h5"],
         ["weights", "import", "torchvision/s3d", "s3d.pth", "--output", "s3d.pth"],
     ],
@@ -164,7 +164,7 @@ def test_startup_avoids_heavy_imports(words: list[str], heavy: set[str], reposit
         ("gc --intermediates --keep other.yaml", "--keep"),
         ("estimate --profile profiles/slurm --cores 4", "--cores"),
         ("analyze export-predictions scores.h5 -o out.csv --actions map.pbtxt", "--actions"),
-        ("visualize gradcam in.mp4 --experiment x -o out.mp4 --num-columns 3", "--num-columns"),
+        ("visualize gradcam x in.mp4 -o out.mp4 --num-columns 3", "--num-columns"),
     ],
 )
 def test_usage_errors_name_the_option(line: str, option: str, capsys: pytest.CaptureFixture[str]) -> None:

@@ -53,7 +53,7 @@ def in_tmp_path(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def flow(*words: str | Path) -> int:
-    return main(["flow", *map(str, words), "--threads", "2"])
+    return main(["flow", *map(str, words), "--cores", "2"])
 
 
 def texture_video(path: str | Path, num_frames: int = 6) -> Path:
@@ -388,7 +388,7 @@ def test_motion_is_not_computed_again_after_an_interrupted_move(file_format: str
 def test_processes_share_a_folder_and_take_over_from_a_killed_one() -> None:
     for number in range(5):
         texture_video(f"videos/{number}.mp4", 300 + number)
-    words = ["videos", "--method", "dis", "--frames", "--threads", "1", "-o"]
+    words = ["videos", "--method", "dis", "--frames", "--cores", "1", "-o"]
 
     def start() -> subprocess.Popen:
         command = [sys.executable, "-m", "flowdistill", "flow", *words, "out"]
@@ -415,7 +415,7 @@ def test_processes_share_a_folder_and_take_over_from_a_killed_one() -> None:
 @pytest.mark.parametrize("file_format", ["jpg", "npy"])
 def test_a_killed_run_resumes_within_a_video(file_format: str, monkeypatch: pytest.MonkeyPatch) -> None:
     words = [str(texture_video("long.mp4", 600)), "--method", "dis", "--format", file_format, "-o"]
-    with subprocess.Popen([sys.executable, "-m", "flowdistill", "flow", *words, "out", "--threads", "1"]) as process:
+    with subprocess.Popen([sys.executable, "-m", "flowdistill", "flow", *words, "out", "--cores", "1"]) as process:
         wait_until(lambda: any(file.stat().st_size > 20 for file in Path("out").glob(".long.part/*/*.pairs")), 300)
         process.kill()
     assert not Path("out/long").exists()
@@ -433,7 +433,7 @@ def test_one_video_uses_all_threads(monkeypatch: pytest.MonkeyPatch) -> None:
     all_busy = threading.Barrier(6, timeout=60)
     compute = CpuEstimator.__call__
     monkeypatch.setattr(CpuEstimator, "__call__", lambda *call: (all_busy.wait(), compute(*call))[1])
-    assert main(["flow", str(noise_video("a.mp4", 6 * 8 + 1)), "-o", "out", *CHEAP, "--threads", "6"]) == 0
+    assert main(["flow", str(noise_video("a.mp4", 6 * 8 + 1)), "-o", "out", *CHEAP, "--cores", "6"]) == 0
 
 
 def frame_shard(layout: Layout, videos: dict[str, Path]) -> Path:

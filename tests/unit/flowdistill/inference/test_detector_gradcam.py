@@ -121,7 +121,7 @@ def video(tmp_path: Path) -> Path:
 
 def predict(packed: PackedSet, video: Path, *more: str) -> int:
     words = ["predict", "tiny", str(video), "--root", str(packed.root)]
-    return main([*words, "--device", "cpu", "--threads", "1", *more])
+    return main([*words, "--device", "cpu", "--cores", "1", *more])
 
 
 def predict_with_format(packed: PackedSet, video: Path, frame_format: dict[str, Any], *more: str) -> int:

@@ -167,15 +167,14 @@ def test_images_and_videos_compare_two_networks(
     command = [
         "visualize",
         "gradcam",
-        str(video),
-        "--experiment",
         "student",
+        str(video),
         "--compare-to",
         "teacher",
         "--root",
         str(root),
     ]
-    command += ["--device", "cpu", "--threads", "1"]
+    command += ["--device", "cpu", "--cores", "1"]
     command += ["--endpoint", "Mixed_3c", "--class", "air drumming", "--num-columns", "3"]
     assert main([*command, "--output", str(tmp_path / "cam.png")]) == 0
     output = capsys.readouterr().out
@@ -231,7 +230,7 @@ def test_invalid_classes_endpoints_and_untrained_classifiers_are_refused(root: P
 def test_a_wrong_option_is_refused_before_anything_is_loaded(capsys: pytest.CaptureFixture[str]) -> None:
     for options, pattern in ((["--output", "x.gif"], "--output x.gif"), (["--clips", "0"], "--clips 0")):
         out = [] if "--output" in options else ["--output", "x.png"]
-        assert main(["visualize", "gradcam", "absent.mp4", "--experiment", "student", *out, *options]) == 2
+        assert main(["visualize", "gradcam", "student", "absent.mp4", *out, *options]) == 2
         assert pattern in capsys.readouterr().err
 
 

@@ -177,7 +177,7 @@ def test_the_command_prints_a_table_or_json(clip: Path, tmp_path: Path, capsys: 
         "--root",
         str(layout.root),
     ]
-    arguments += ["--clips", "2", "--threads", "1", "--device", "cpu"]
+    arguments += ["--clips", "2", "--cores", "1", "--device", "cpu"]
     assert main([*arguments, "--json"]) == 0
     record = json.loads(capsys.readouterr().out)
     assert [entry["label"] for entry in record["classes"]] != []

@@ -163,7 +163,7 @@ def damaged(content: bytes, data: st.DataObject) -> bytes:
 def test_an_intact_project_passes_and_every_kind_of_artifact_is_checked(
     project: Project, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    assert main(["verify", str(project.layout.root), "--threads", "1"]) == 0
+    assert main(["verify", str(project.layout.root), "--cores", "1"]) == 0
     text = capsys.readouterr().out
     num_files = sum(
         path.is_file() and path.name[0] != "." and "tensorboard" not in path.parts and ".cost" not in path.suffixes
@@ -243,7 +243,7 @@ def test_a_corrupt_shard_fails_the_stage_with_its_path_the_video_and_a_fix(
         assert f"{motion} is corrupt: video " in str(told.value) and "Traceback" not in str(told.value)
     # verify reports both files, and the command that removes them so that they are recomputed.
     frames_path = os.fspath(frames)
-    assert main(["verify", str(root), "--threads", "2"]) == 1
+    assert main(["verify", str(root), "--cores", "2"]) == 1
     text = capsys.readouterr().out
     assert f"{frames_path}: video {video.id}, frame 2" in text and f"{motion}: video " in text
     assert f"rm -- {frames} {motion}" in text

@@ -118,7 +118,7 @@ def test_errors_are_reported_without_tracebacks(
             "offset of 9 needs 10",
         ),
         (["visualize", "flow", clip, "--short-side", "0", "--output", str(tmp_path / "a.mp4")], "--short-side"),
-        (["visualize", "flow", clip, "--threads", "-2", "--output", str(tmp_path / "a.mp4")], "--threads"),
+        (["visualize", "flow", clip, "--cores", "-2", "--output", str(tmp_path / "a.mp4")], "--cores"),
         (["visualize", "compare-flow", clip, "--parameters", '{"iterations": 20}', *SMALL], "by method"),
         (["visualize", "compare-flow", clip, "--parameters", '{"tvl1": 20}', *SMALL], "by method"),
     ]

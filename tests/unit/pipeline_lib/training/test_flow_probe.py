@@ -132,7 +132,7 @@ def test_predicted_flow_for_any_video_is_drawn_next_to_its_reference(
     background = random.integers(0, 255, (36, 80, 3)).astype(np.uint8)
     frames = np.stack([background[:, 2 * t : 2 * t + 48] for t in range(10)])
     write_video(frames, 25.0, video)
-    arguments = ["visualize", "predicted-flow", str(video), "--experiment", "probe", "--root", str(packed.root)]
+    arguments = ["visualize", "predicted-flow", "probe", str(video), "--root", str(packed.root)]
     assert main([*arguments, "--output", str(png), "--num-columns", "2"]) == 0
     assert "probe at MaxPool_3a_3x3: end-point error" in capsys.readouterr().out
     assert cv2.imread(str(png)).std() > 10
