@@ -191,6 +191,11 @@ def test_a_detector_is_evaluated_on_every_second_of_the_ava_movies(repository: P
     gmacs = count("modist_r50", 8, 224, in_channels=3, options={"dilated_res5": True}).gmacs
     hours = 2e9 * gmacs * 57408 * (256 * 256 * 4 / 3 / 224**2) / 100e12 / 3600
     assert evaluated.gpu_hours == pytest.approx(hours)
+    # The published boxes cost nothing, unlike those of a person detector.
+    assert "proposals" not in {stage.stage for stage in stages}
+    settings = ["experiments.scratch_ava.objective.training_boxes.proposals=persons"]
+    settings += ["protocols.ava_boxes_slowfast.proposals=persons"]
+    stages = workload(load_plan(repository, [path], {}, settings), "scratch_ava", Speeds(100.0, 1000.0))
     (looked,) = (stage for stage in stages if stage.stage == "proposals")
     assert looked.basis.startswith("268,203 keyframes") and looked.gpu_hours == pytest.approx(0.42, abs=0.01)
 
