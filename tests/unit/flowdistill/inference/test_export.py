@@ -172,7 +172,7 @@ def test_the_model_card_needs_no_shards_if_the_weights_record_the_frame_format(t
     weights = Layout(tmp_path).weights("d3d", "1", "0")
     tensors, metadata = load_weights(weights)
     frames = FrameFormat(short_side=HEIGHT, fps=8.0)
-    metadata["config"] |= {"frame_format": frames.model_dump(mode="json"), "fps": frames.fps}
+    metadata["config"]["frame_format"] = frames.model_dump(mode="json")
     save_weights(weights, tensors, metadata)
     assert main(["export", "d3d", "--root", str(tmp_path), "--no-onnx", "--no-pytorch"]) == 0
     model_card = (tmp_path / "exports" / "d3d" / "1-0" / "README.md").read_text()
