@@ -51,11 +51,16 @@ def resume_conflict(layout: Layout, job: Job, describe: Callable[[dict[str, Any]
     videos = resume["videos"]
     jobs = earlier_jobs(layout, job.name)
     uses = [earlier for earlier in jobs if earlier["parameters"].get("resume", {}) | {"videos": videos} == resume]
+
+    # An attempt accepts other videos only for the entry that it was raised in, and not for a later edit of it.
+    used_attempts = {earlier["parameters"].get("resume", {}).get("attempt") for earlier in jobs}
+    is_accepted = "attempt" in resume and (bool(uses) or resume["attempt"] not in used_attempts)
+
     # A code edit has its own question, whose answer may be to keep the result.
     changes = [describe_changes(use, describe(use) | {"code": use["code"]}) for use in uses]
     if changes and all(changes):
         problem = f"the training has changed since this entry was first used ({changes[0]})"
-    elif "attempt" not in resume and videos.items() - describe({"inputs": videos})["inputs"].items():
+    elif not is_accepted and videos.items() - describe({"inputs": videos})["inputs"].items():
         problem = "the checkpoint was trained on other videos or labels, which may include some that are now held out"
     else:
         return ""

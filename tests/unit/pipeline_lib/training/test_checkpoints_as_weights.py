@@ -222,6 +222,11 @@ def test_other_training_videos_or_frames_need_a_new_attempt(lab: Lab, capsys: py
     update(plan, plan.layout.report("teacher_demo"))
     assert re.search("1-1 was resumed from step 1 .* held out", plan.layout.report("teacher_demo").read_text())
 
+    # The attempt that an edited entry inherits does not accept the other videos for it.
+    edited = {"resume": {"teacher_demo/1-1": {"lr_scale": 0.03}}}
+    with pytest.raises(UserError, match="held out.*attempt to 3"):
+        check(lab.plan(teacher(), entry, edited))
+
     other = {"datasets": {"other": lab.changes()["datasets"]["mine"]}}
     with pytest.raises(UserError, match="attempt to 3"):
         check(lab.plan(teacher(dataset="other"), other, entry))
