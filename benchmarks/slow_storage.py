@@ -1,6 +1,6 @@
 """Measure how long the loader waits for strided clips on a file system that delays each read by 5 ms.
 
-    pip install mfusepy    # and fuse3, from your system's packages
+    pip install -e '.[fuse]'    # and fuse3, from your system's packages
     python benchmarks/slow_storage.py
 
 A FUSE mount adds the delay to a local folder. The loader reads micro-batches of MoDist's pretraining from it, and the

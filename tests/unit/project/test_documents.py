@@ -75,8 +75,8 @@ def test_benchmark_imports_exist(path: Path, monkeypatch: pytest.MonkeyPatch) ->
     nodes = list(ast.walk(ast.parse(path.read_text(encoding="utf-8"))))
     names = {node.module for node in nodes if isinstance(node, ast.ImportFrom) and node.module}
     names |= {alias.name for node in nodes if isinstance(node, ast.Import) for alias in node.names}
-    # The extra `mutation` is installed only on demand.
-    names = {name for name in names if not name.startswith(("cosmic_ray", "coverage"))}
+    # The extras `fuse` and `mutation` are installed only on demand.
+    names = {name for name in names if not name.startswith(("cosmic_ray", "coverage", "mfusepy"))}
     assert not [name for name in sorted(names) if importlib.util.find_spec(name) is None]
 
 
