@@ -41,7 +41,7 @@ def shipped_trainings(repository: Path, packed: PackedSet) -> Iterator[TrainingS
     table = packed.root / "videos.csv"
     table.write_text("path,label\n1.mp4,a\n2.mp4,b\n")
     dataset = {"format": "table", "annotations": {"train": str(table)}, "probe": "none"}
-    presets = {name: {"preset": name} for name in ("gpu", "finetune", "small")}
+    presets = {name: {"preset": name} for name in ("gpu", "small")}
     own_data = {"datasets": dict.fromkeys(presets, dataset), "distillations": presets}
     plans = [
         load_plan(repository),
