@@ -38,10 +38,6 @@ from pipeline_lib.objectives.modist.views import PairedClips
 from pipeline_lib.video import shards
 from pipeline_lib.video.shards import ShardPart
 
-# mfusepy would prefer libfuse 2, which lacks the option `max_threads`.
-os.environ.setdefault("FUSE_LIBRARY_NAME", "fuse3")
-import mfusepy
-
 # FUSE would allow only 12 reads at a time, which is far fewer than a client of a shared file system can have.
 MAX_PENDING_READS = 256
 FRAME_BYTES = {"rgb": 13_000, "flow": 7_000}
@@ -49,7 +45,7 @@ VIDEO_FRAMES = 250
 BATCH_SIZES = (32, 8, 1)
 
 
-class DelayedReads(mfusepy.Operations):
+class DelayedReads:
     """A read-only view of a folder, in which each read takes ``delay_ms`` longer."""
 
     use_ns = True
@@ -86,10 +82,17 @@ class DelayedReads(mfusepy.Operations):
 @contextmanager
 def delayed_mount(folder: Path, mount: Path, delay_ms: float) -> Iterator[None]:
     """Serve ``folder`` at ``mount`` from another process."""
+    # mfusepy would prefer libfuse 2, which lacks the option `max_threads`.
+    os.environ.setdefault("FUSE_LIBRARY_NAME", "fuse3")
+    import mfusepy
+
+    class Operations(DelayedReads, mfusepy.Operations):
+        """The delayed reads, with mfusepy's defaults for all other operations."""
+
     mount.mkdir()
     serve = partial(
         mfusepy.FUSE,
-        DelayedReads(folder, delay_ms),
+        Operations(folder, delay_ms),
         str(mount),
         foreground=True,
         ro=True,

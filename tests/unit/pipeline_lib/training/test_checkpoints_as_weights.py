@@ -224,7 +224,7 @@ def test_other_training_videos_or_frames_need_a_new_attempt(lab: Lab, capsys: py
 
     # The attempt that an edited entry inherits does not accept the other videos for it.
     edited = {"resume": {"teacher_demo/1-1": {"lr_scale": 0.03}}}
-    with pytest.raises(UserError, match="held out.*attempt to 3"):
+    with pytest.raises(UserError, match=r"held out.*attempt to 3"):
         check(lab.plan(teacher(), entry, edited))
 
     other = {"datasets": {"other": lab.changes()["datasets"]["mine"]}}
