@@ -64,7 +64,8 @@ def locate_model(
     if path.name == str(name) and not is_run(path):
         # An experiment takes precedence over an export of the same name, which is ./NAME.
         is_trained = layout.weights(*replicate).is_file() or layout.evaluated(*replicate)
-        if is_trained or not (path.suffix or _file_in(path)):
+        is_other_folder = path.is_dir() and not layout.experiment(*replicate).parent.is_dir()
+        if is_trained or not (path.suffix or _file_in(path) or is_other_folder):
             return _experiment_file(layout, *replicate)
 
     if replicate[1:] != (1, 0):
