@@ -16,7 +16,7 @@ from pathlib import Path
 import numpy as np
 from common import emit, log
 
-from pipeline_lib.report.results import load_presentation
+from pipeline_lib.report.results import SplitReplicates, load_presentation
 from pipeline_lib.tasks.classification.metrics import compute_metrics
 from pipeline_lib.tasks.classification.predictions import combine
 from pipeline_lib.tasks.classification.scores import LabeledVideo, finish_scores
@@ -53,7 +53,10 @@ def work(name: str, folder: Path, num_videos: int, num_clips: int) -> None:
     elif name == "combine":
         combine({"first": path, "second": path}, folder / f"both-{num_videos}.h5", {})
     else:
-        load_presentation("classification").comparison(path, folder / f"both-{num_videos}.h5").text(10)
+        presentation = load_presentation("classification")
+        split = SplitReplicates([path], [folder / f"both-{num_videos}.h5"])
+        presentation.difference(split, {})
+        presentation.class_differences(split)
     print((resource.getrusage(resource.RUSAGE_SELF).ru_maxrss - before) / 1024)
 
 

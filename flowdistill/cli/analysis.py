@@ -1,6 +1,5 @@
-"""Analyze predictions and features, and visualize flow, Grad-CAM, weights and results."""
+"""Export stored predictions, and visualize flow, Grad-CAM, weights and results."""
 
-import json
 import sys
 from dataclasses import dataclass
 from pathlib import Path
@@ -13,10 +12,8 @@ from pipeline_lib.artifacts.layout import SCORES
 from pipeline_lib.utils import cpu
 from pipeline_lib.utils.errors import UserError, nearest
 
-analyze = common.App(name="analyze", help="Compare or export predictions, and evaluate learned features.")
 visualize = common.App(name="visualize", help="Render optical flow, Grad-CAM, weights and report plots.")
 
-Scores = Annotated[Path, Argument(help="A scores.h5 file, or a model of `distill`, such as d3d/baseline.")]
 Video = Annotated[Path, Argument(help="Video file.")]
 PlotOutput = Annotated[Path, common.output_option("Image to write (.png, .svg).")]
 ClipOutput = Annotated[Path, common.output_option("Image (.png, .svg) or video (.mp4) to write.")]
@@ -40,30 +37,8 @@ def _find_scores(path: Path) -> Path:
     return path
 
 
-@analyze.command()
-def compare(
-    first: Scores,
-    second: Scores,
-    classes: Annotated[int, Option(min=0, help="How many classes to show, starting with the largest difference.")] = 10,
-    as_json: common.AsJson = False,
-) -> None:
-    """Compare the predictions of two models on the same videos, overall and per class."""
-    from pipeline_lib.report.results import load_presentation
-    from pipeline_lib.tasks.files import task_of
-
-    first = _find_scores(first)
-    second = _find_scores(second)
-    task = task_of(first)
-    other_task = task_of(second)
-    if task != other_task:
-        raise UserError(f"{first} holds predictions of the task {task}, but the task of {second} is {other_task}.")
-    comparison = load_presentation(task).comparison(first, second)
-    print(json.dumps(comparison.data, ensure_ascii=False) if as_json else comparison.text(classes))
-
-
-@analyze.command()
 def export_predictions(
-    scores: Scores,
+    scores: Annotated[Path, Argument(help="A scores.h5 file, or a model of `distill`, such as d3d/baseline.")],
     output: Annotated[Path, common.output_option("File to write.")],
     file_format: Annotated[
         Literal["csv", "something", "ava"],
@@ -75,7 +50,7 @@ def export_predictions(
     ] = None,
     actions: Annotated[Path | None, Option(help="AVA's label map (.pbtxt), for --format ava.")] = None,
 ) -> None:
-    """Write an evaluation's predictions as CSV or in a benchmark's submission format."""
+    """Write an experiment's stored predictions as CSV or in a benchmark's submission format."""
     from pipeline_lib.tasks import files
 
     common.reject_options(f"--format {file_format}", actions=file_format != "ava" and actions)
@@ -87,30 +62,6 @@ def export_predictions(
     top = top or (sys.maxsize if file_format == "ava" else 5)
     files.export_predictions(scores, output, file_format, files.ExportOptions(top, actions))
     print(f"{output}: {len(files.PredictionsFile(scores).ids)} videos")
-
-
-@analyze.command()
-def features(
-    options: common.ReplicateOptions,
-    endpoint: Annotated[
-        list[str] | None, Option(help="Layer to pool. Can be repeated.", show_default="the experiment's `features`")
-    ] = None,
-    protocol: common.Protocol = None,
-) -> None:
-    """Write an experiment's pooled features and their t-SNE embedding to a Parquet file."""
-    from pipeline_lib.stages import features as stage
-
-    spec = options.replicate.stored_features(options.protocol(protocol, "visualization_protocol"), endpoint)
-    stage.run(spec, options.layout.root, options.output, options.num_workers)
-
-
-@analyze.command()
-def retrieval(options: common.ReplicateOptions, protocol: common.Protocol = None) -> None:
-    """Compute recall@k and k-NN accuracy, with validation videos as queries and training videos as the gallery."""
-    from pipeline_lib.stages import retrieve as stage
-
-    spec = options.replicate.evaluation(options.protocol(protocol, "retrieval"))
-    stage.run(spec, options.layout.root, options.output, options.num_workers)
 
 
 @dataclass(kw_only=True)
@@ -155,30 +106,19 @@ class FlowOptions:
 @visualize.command()
 def flow(
     video: Video,
-    output: Annotated[Path, common.output_option("Video (.mp4) or raw values (.h5) to write.")],
+    output: Annotated[Path, common.output_option("Video (.mp4) to write.")],
     method: Annotated[str, Option(help="Motion method: tvl1, farneback, raft, frame_difference, …")] = "tvl1",
     parameters: Annotated[str, Option(help="The method's parameters as JSON.")] = "{}",
     *,
     options: FlowOptions,
 ) -> None:
     """Compute a video's optical flow and render it next to the frames."""
-    from pipeline_lib.motion.visualize import side_by_side, write_hdf5, write_video
+    from pipeline_lib.motion.visualize import side_by_side, write_video
 
-    common.check_output(output, (".mp4", ".h5"), [video])
+    common.check_output(output, (".mp4",), [video])
     frames, fps = options.read(video)
-    estimator, fields = options.compute("--method", method, common.parse_parameters(parameters), frames)
-    if output.suffix == ".mp4":
-        write_video(output, side_by_side(frames, fields, options.frame_offset), fps)
-    else:
-        attributes = {
-            "method": method,
-            "parameters": json.dumps(estimator.parameters, sort_keys=True),
-            "frame_offset": options.frame_offset,
-            "channels": json.dumps(estimator.quantization.channels),
-            "unit": estimator.quantization.unit,
-            "fps": fps,
-        }
-        write_hdf5(output, fields, attributes)
+    _, fields = options.compute("--method", method, common.parse_parameters(parameters), frames)
+    write_video(output, side_by_side(frames, fields, options.frame_offset), fps)
     print(f"{output}: {len(fields)} fields of {frames.shape[2]}×{frames.shape[1]} px by {method}")
 
 

@@ -37,6 +37,7 @@ _PANELS: dict[str, list[Any]] = {
         workflow.status,
         workflow.estimate,
         workflow.results,
+        analysis.export_predictions,
         listing.app,
         maintenance.data,
     ],
@@ -44,7 +45,6 @@ _PANELS: dict[str, list[Any]] = {
         models.train,
         models.weights,
         analysis.visualize,
-        analysis.analyze,
     ],
     "Check and clean up": [workflow.doctor, maintenance.gc, maintenance.verify, maintenance.provenance],
 }

@@ -182,7 +182,7 @@ class ResultOptions(ConfigOptions):
 class ReplicateOptions(ResultOptions):
     """Options of a command that runs one stage for one replicate."""
 
-    experiment: Annotated[str, Option(help="An experiment, or a model in a folder of `distill`, such as d3d/baseline.")]
+    experiment: Annotated[str, Argument(help="An experiment, or a model of `distill`, such as d3d/baseline.")]
     split: Annotated[int | None, Option(help="Dataset split.", show_default="the experiment's first")] = None
     seed: Annotated[int | None, Option(help="Seed of the run.", show_default="the experiment's first")] = None
     output: Annotated[Path | None, output_option("Where to write, instead of the run's folder.")] = None
@@ -208,13 +208,12 @@ class ReplicateOptions(ResultOptions):
         """The selected replicate."""
         return self.plan.replicate(self.experiment, self.split, self.seed)
 
-    def protocol(self, name: str | None, key: str = "protocols") -> str:
-        """Validate ``--protocol``, which defaults to the (first) value of the experiment's ``key``."""
-        default = getattr(self.replicate.trained, key)
+    def protocol(self, name: str | None) -> str:
+        """Validate ``--protocol``, which defaults to the experiment's first."""
         valid = self.plan.configuration.protocols
-        name = name or (default if isinstance(default, str) else next(iter(default or ()), None))
+        name = name or next(iter(self.replicate.trained.protocols), None)
         if name is None or name not in valid:
-            problem = f"There is no protocol `{name}`" if name else f"experiments.{self.experiment}.{key} is not set"
+            problem = f"There is no protocol `{name}`" if name else f"{self.experiment} lists no protocols"
             raise UserError(f"{problem}. Pass --protocol NAME. {nearest(name or '', valid)}")
         return name
 

@@ -77,7 +77,7 @@ def updated_config(
     if video_folder is not None:
         if dataset.get("format") == "folder":
             raise UserError(
-                "--videos applies only to a table. Name the class folders directly: distill VIDEOS -o OUTPUT"
+                "--videos applies only to a table. Name the class folders directly: distill FOLDER -o OUTPUT"
             )
         dataset["videos"] = _inline([str(video_folder)])
 

@@ -228,7 +228,7 @@ class EvalConfig(Section):
     subset: Literal["validation", "test", "train", "unlabeled"] = "validation"
     """Subset to evaluate. ``train`` helps diagnose overfitting; ``unlabeled`` gives predictions but no metrics."""
     export: Literal["csv", "something"] | None = Field(default=None, exclude_if=lambda value: value is None)
-    """Also write ``predictions.csv`` beside the scores, in this format of ``analyze export-predictions``."""
+    """Also write ``predictions.csv`` beside the scores, in this format of ``export-predictions``."""
 
     @model_validator(mode="after")
     def _check_clip_lengths(self) -> "EvalConfig":

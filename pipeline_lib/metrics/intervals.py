@@ -8,7 +8,7 @@ import math
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import numpy as np
 from scipy.special import ndtri, stdtrit
@@ -292,11 +292,6 @@ class Difference:
         else:
             sources = f"{videos} and the {more} training runs of one; the other has fewer than {MIN_REPLICATES}"
         return sources if self.num_splits == 1 else f"{sources}; mean of {self.num_splits} splits"
-
-    def as_data(self) -> dict[str, Any]:
-        """Return a JSON-serializable dict."""
-        names = ("mean", "low", "high", "num_videos", "num_first", "num_second", "paired", "num_splits")
-        return {name: getattr(self, name) for name in names}
 
 
 def _welch_dof(variances: Sequence[tuple[float, float]]) -> float:

@@ -1,4 +1,4 @@
-"""Visualize, export and compare the optical flow of a video file."""
+"""Visualize and compare the optical flow of a video file."""
 
 from collections.abc import Iterator, Sequence
 from fractions import Fraction
@@ -11,7 +11,6 @@ import numpy as np
 import torch
 
 from pipeline_lib.artifacts.atomic import atomic_path
-from pipeline_lib.artifacts.journal import new_hdf5
 from pipeline_lib.motion.base import FramePairs, MotionMethod, pair_indices
 from pipeline_lib.motion.color_wheel import field_to_rgb, full_scale, gray_to_rgb
 from pipeline_lib.utils.errors import UserError
@@ -126,19 +125,6 @@ def side_by_side(frames: np.ndarray, fields: np.ndarray, frame_offset: int) -> I
     signed = fields.min() < 0
     for (first, _), field in zip(pair_indices(len(frames), frame_offset), fields, strict=True):
         yield np.hstack([frames[first], field_to_rgb(field, max_magnitude, signed)])
-
-
-def write_hdf5(path: Path, fields: np.ndarray, attributes: dict[str, Any]) -> None:
-    """Write motion to an HDF5 file atomically.
-
-    Args:
-        path: The file.
-        fields: float32 (T, C, H, W), stored as the dataset ``motion``.
-        attributes: Stored as the file's attributes.
-    """
-    with atomic_path(path) as temporary, new_hdf5(temporary, 4 * fields.size) as file:
-        file.create_dataset("motion", data=fields, compression="gzip")
-        file.attrs.update(attributes)
 
 
 def comparison_image(frame: np.ndarray, fields: Sequence[np.ndarray]) -> np.ndarray:

@@ -470,14 +470,11 @@ class Replicate:
             synthetic=self.configuration.datasets[self.dataset].synthetic if renders_flow else None,
         )
 
-    def stored_features(self, protocol: str, endpoints: list[str] | None = None) -> FeaturesSpec:
-        """Return the spec of a feature extraction job, by default for the experiment's configured layers."""
-        layers = endpoints or self.trained.features
-        if not layers:
-            raise UserError(
-                f"experiments.{self.experiment}.features names no endpoint. Add some, or pass --endpoint NAME."
-            )
-        return FeaturesSpec(**dict(self.evaluation(protocol)), endpoints=layers)
+    def stored_features(self, protocol: str) -> FeaturesSpec:
+        """Return the spec of the job that stores the features of the experiment's configured layers."""
+        if not self.trained.features:
+            raise UserError(f"experiments.{self.experiment}.features names no endpoint. Add the layers to store.")
+        return FeaturesSpec(**dict(self.evaluation(protocol)), endpoints=self.trained.features)
 
     def ensemble(self, protocol: str) -> EnsembleSpec:
         """Return the spec of an ensemble job."""

@@ -17,7 +17,6 @@ import pandas as pd
 from pipeline_lib.config.job_specs import ReportedExperiment
 from pipeline_lib.metrics.intervals import Difference, Interval
 from pipeline_lib.utils.errors import UserError
-from pipeline_lib.utils.text import text_table
 
 Groups = Mapping[str, str]
 """Video id → group. Confidence intervals treat the videos of a group as one unit."""
@@ -259,32 +258,17 @@ class MetricColumn:
 
 
 class ClassDifference(NamedTuple):
-    """A metric of one class in two experiments, in [0, 1], and the 95% CI of the difference if it is known."""
+    """A metric of one class in two experiments, in [0, 1]."""
 
     name: str
     num_examples: int
     first: float
     second: float
-    interval: tuple[float, float] | None = None
 
     @property
     def difference(self) -> float:
         """The first minus the second."""
         return self.first - self.second
-
-
-class PredictionComparison(NamedTuple):
-    """Comparison of two predictions files as JSON ``data``, and as ``lines`` of text with a table of classes."""
-
-    data: dict[str, Any]
-    lines: list[str]
-    header: list[str]
-    rows: list[list[str]]
-
-    def text(self, num_classes: int) -> str:
-        """Format the comparison with the classes that differ most."""
-        rows = self.rows[:num_classes]
-        return "\n".join([*self.lines, text_table(self.header, rows)] if rows else self.lines)
 
 
 class Mistake(NamedTuple):
@@ -367,38 +351,6 @@ class Presentation(ABC):
     def mistakes(self, predictions: Path) -> list[Mistake]:  # noqa: ARG002
         """List a replicate's mistakes by descending confidence, if the task has one class per video."""
         return []
-
-    def comparison(self, first: Path, second: Path) -> PredictionComparison:
-        """Compare two predictions files in the primary metric, overall and per class."""
-        column = self.columns[0]
-        split = SplitReplicates([first], [second], names=(str(first), str(second)))
-        delta = self.difference(split, {})
-        summary = f"{column.label}, first − second: {column.format_difference(delta)} on {delta.num_videos} videos"
-
-        classes = sorted(self.class_differences(split), key=lambda row: (-abs(row.difference), row.name))
-        header = ["class", self.examples, "first", "second", "difference"]
-        if any(row.interval for row in classes):
-            header.append("95% CI")
-
-        entries = []
-        rows = []
-        for row in classes:
-            entry = {
-                "name": row.name,
-                f"num_{self.examples}": row.num_examples,
-                "first": row.first,
-                "second": row.second,
-            }
-            cells = [row.name, str(row.num_examples), column.format(row.first), column.format(row.second)]
-            cells.append(column.signed(row.difference))
-            if row.interval:
-                entry["low"], entry["high"] = low, high = row.interval
-                cells.append("–" if row.num_examples == 1 else f"{column.signed(low)} … {column.signed(high)}")
-            entries.append(entry | {"difference": row.difference})
-            rows.append(cells)
-
-        data = {f"{column.name}_difference": delta.as_data(), "per_class": entries}
-        return PredictionComparison(data, [summary], header, rows)
 
 
 def load_presentation(task: str) -> Presentation:

@@ -188,5 +188,5 @@ def test_the_workflow_does_not_start_inside_a_run_or_an_export(
     for name in ("Snakefile", "project_plugin.py"):
         plant_code(Path(name).absolute(), tmp_path)
     Path("config.yaml").write_text(f"{HEADER if folder == '.' else ''}\nplugins: [project_plugin.py]\n")
-    for command in ("run demo", "estimate", "doctor", "results demo", "gc", "train --experiment d3d_demo"):
+    for command in ("run demo", "estimate", "doctor", "results demo", "gc", "train d3d_demo"):
         assert main(command.split()) == 2

@@ -208,9 +208,7 @@ def test_a_long_path_works_or_gives_a_clear_error(tmp_path: Path) -> None:
 
 
 @only_on_windows
-@pytest.mark.parametrize(
-    "command", ["run demo", "train --experiment a", "doctor", "status", "estimate", "job manifest"]
-)
+@pytest.mark.parametrize("command", ["run demo", "train a", "doctor", "status", "estimate", "job manifest"])
 def test_workflow_commands_fail_with_a_one_line_error(command: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(command.split()) == 2
     (line,) = capsys.readouterr().err.splitlines()

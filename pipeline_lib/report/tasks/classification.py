@@ -1,13 +1,12 @@
-"""Report content for classification: accuracies, confusion, mistakes and the distance of two models' logits."""
+"""Report content for classification: accuracies, confusion and mistakes."""
 
 from collections.abc import Sequence
 from functools import lru_cache
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 
 import numpy as np
 import pandas as pd
-from scipy.special import log_softmax
 
 from pipeline_lib.metrics.classification import accuracy_interval
 from pipeline_lib.metrics.intervals import Difference, Interval, ResampledGroups, difference_of_videos
@@ -17,7 +16,6 @@ from pipeline_lib.report.results import (
     Groups,
     MetricColumn,
     Mistake,
-    PredictionComparison,
     Presentation,
     ReportSection,
     Result,
@@ -25,48 +23,14 @@ from pipeline_lib.report.results import (
     per_class,
 )
 from pipeline_lib.tasks.classification.metrics import ClassificationMetrics
-from pipeline_lib.tasks.classification.scores import ScoreFile, same_clips
+from pipeline_lib.tasks.classification.scores import ScoreFile
 from pipeline_lib.tasks.files import common_ids
-from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.text import load_template
 
 DATA_FILES = ("confusion.html.j2",)
 """Report templates next to this module, included in the code fingerprint."""
 MAX_CONFUSION_CLASSES = 24
 NUM_CONFUSED_PAIRS = 15
-
-
-class Distance(NamedTuple):
-    """Distance between student and teacher outputs, as in big_vision's ``evaluators/proj/distill/distance.py``.
-
-    Attributes:
-        mse: mean squared error of the logits over clips and classes (D3D, equation 2 as a mean).
-        kl: mean KL(teacher ‖ student) of the softmax outputs, in nats.
-        agreement: fraction of clips with the same top-1 class.
-    """
-
-    mse: float
-    kl: float
-    agreement: float
-    num_clips: int
-
-
-def student_teacher_distance(student: ScoreFile, teacher: ScoreFile) -> Distance:
-    """Compute the distance between two score files with the same clips and classes."""
-    ids = common_ids([student, teacher], ("the student", "the teacher"))
-    if student.classes != teacher.classes:
-        raise UserError("the student and the teacher have different classes.")
-    if not same_clips(student, teacher, ids):
-        raise UserError("the student and the teacher were evaluated on different clips: use one protocol for both.")
-    squared_error = divergence = 0.0
-    num_agree = num_clips = 0
-    for (_, _, ours), (_, _, theirs) in zip(student.clips(ids), teacher.clips(ids), strict=True):
-        log_p_teacher = log_softmax(theirs.astype(np.float64), axis=-1)
-        squared_error += np.square(ours - theirs, dtype=np.float64).mean(axis=1).sum()
-        divergence += (np.exp(log_p_teacher) * (log_p_teacher - log_softmax(ours.astype(np.float64), axis=-1))).sum()
-        num_agree += (ours.argmax(axis=1) == theirs.argmax(axis=1)).sum()
-        num_clips += len(ours)
-    return Distance(squared_error / num_clips, divergence / num_clips, num_agree / num_clips, num_clips)
 
 
 class ClassificationPresentation(Presentation):
@@ -108,7 +72,7 @@ class ClassificationPresentation(Presentation):
         return table.assign(score=totals["num_correct"] / totals["num_videos"]).dropna()
 
     def class_differences(self, split: SplitReplicates) -> list[ClassDifference]:
-        """Compare per-class accuracy, with a CI over the videos of the class."""
+        """Compare per-class accuracy."""
         replicates = [ScoreFile(path) for path in split.paths]
         ids = common_ids(replicates, split.names)
         videos = [replicates[0].videos[row] for row in replicates[0].rows(ids)]
@@ -124,24 +88,8 @@ class ClassificationPresentation(Presentation):
             rows = [row for row, video in enumerate(videos) if name in video.labels]
             if rows and name in replicates[-1].classes:
                 ours, theirs = split.separate((predicted[:, rows] == name).astype(float))
-                delta = difference_of_videos(ours, theirs, paired=False, limit=1.0)
-                entries.append(ClassDifference(name, len(rows), ours.mean(), theirs.mean(), (delta.low, delta.high)))
+                entries.append(ClassDifference(name, len(rows), ours.mean(), theirs.mean()))
         return entries
-
-    def comparison(self, first: Path, second: Path) -> PredictionComparison:
-        """Also compare the logits."""
-        comparison = super().comparison(first, second)
-        try:
-            distance = student_teacher_distance(ScoreFile(first), ScoreFile(second))
-            comparison.data["distance"] = distance._asdict()
-            comparison.lines.append(
-                f"logits: mean squared difference {distance.mse:.4f}, KL(second ‖ first) {distance.kl:.4f} nats, "
-                f"same top-1 in {100 * distance.agreement:.1f} % of {distance.num_clips} clips"
-            )
-        except UserError as error:
-            comparison.data["distance"] = None
-            comparison.lines.append(f"the logits cannot be compared: {error}")
-        return comparison
 
     def mistakes(self, predictions: Path) -> list[Mistake]:
         """List the videos whose top-1 class is none of their labels, by descending confidence and then by id."""

@@ -25,6 +25,7 @@ from safetensors.torch import save_file
 
 from flowdistill.__main__ import main
 from flowdistill.cli.app import app
+from pipeline_lib.config.job_specs import FeaturesSpec
 from pipeline_lib.orchestration.plan import load_plan
 from pipeline_lib.stages import stage_names
 from pipeline_lib.synthetic.stage import video_path
@@ -61,7 +62,7 @@ experiments:
   both: {description: Ensemble, members: [rgb, other], protocols: [two_clips]}
 """
 CONFIG = "--configfile smoke.yaml"
-RUN = f"--experiment rgb {CONFIG} --num-workers 0"
+RUN = f"rgb {CONFIG} --num-workers 0"
 
 
 @dataclass(frozen=True)
@@ -113,7 +114,7 @@ CASES = {
         "--spec {ensemble} --root output",
         EVALUATED,
         "{ensemble_scores}",
-        prepare=tuple(f"{name} other {CONFIG} --num-workers 0" for name in ("train --experiment", "evaluate")),
+        prepare=tuple(f"{name} other {CONFIG} --num-workers 0" for name in ("train", "evaluate")),
     ),
     "job time-inference": Case("--spec {timing} --root output --output timing.json", EVALUATED, "timing.json"),
     "job report": Case("--spec {report} --root output --output report.html", EVALUATED, "report.html"),
@@ -140,10 +141,7 @@ CASES = {
     "export": Case("rgb --no-onnx --no-pytorch -o exported", TRAINED, "exported/README.md"),
     "weights list": Case("", prints="timm/resnet18"),
     "weights import": Case("timm/resnet18 --offline -o resnet18.safetensors", writes="resnet18.safetensors"),
-    "analyze compare": Case("{scores} {ensemble_scores} --json", ("job ensemble",), prints="{{"),
-    "analyze export-predictions": Case("{scores} -o predictions.csv", EVALUATED, "predictions.csv"),
-    "analyze features": Case(f"{RUN} --endpoint conv3_x -o features.parquet", TRAINED, "features.parquet"),
-    "analyze retrieval": Case(f"{RUN} --protocol two_clips -o retrieval.json", TRAINED, "retrieval.json"),
+    "export-predictions": Case("{scores} -o predictions.csv", EVALUATED, "predictions.csv"),
     "flow": Case("{video} --method farneback -o flow", SYNTHETIC, "flow/*/flow_x_00000.jpg"),
     "visualize flow": Case("{video} --method farneback --max-frames 3 -o flow.mp4", SYNTHETIC, "flow.mp4"),
     "visualize compare-flow": Case(
@@ -153,7 +151,7 @@ CASES = {
         "probe {video} --num-columns 2 -o probe.png",
         MOTION,
         "probe.png",
-        prepare=(f"train --experiment probe {CONFIG} --num-workers 0",),
+        prepare=(f"train probe {CONFIG} --num-workers 0",),
     ),
     "visualize gradcam": Case("rgb {video} --num-columns 2 -o gradcam.png", TRAINED, "gradcam.png"),
     "visualize weights": Case("rgb -o weights.png", TRAINED, "weights.png"),
@@ -173,7 +171,6 @@ SLOW_COMMANDS = {
     *("visualize predicted-flow", "visualize plot", "visualize weights"),
     # Other fast tests run these, in test_reruns.py, test_golden_outputs.py and test_results_command.py.
     *("job report", "job features", "job retrieve", "job propose", "job ensemble"),
-    *("analyze features", "analyze compare"),
 }
 
 
@@ -208,7 +205,7 @@ class Project:
             "report": plan.report("rgb"),
             "training": replicate.training,
             "evaluation": replicate.evaluation("two_clips"),
-            "features": replicate.stored_features("two_clips", ["conv3_x"]),
+            "features": FeaturesSpec(**dict(replicate.evaluation("two_clips")), endpoints=["conv3_x"]),
         }
         self.values = {name: spec.model_dump_json() for name, spec in specs.items()} | {
             "download": json.dumps({"name": "smoke", "download": download}),

@@ -39,8 +39,7 @@ def wrong(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> list[str]:
 
 def commands(path: str) -> Iterator[list[str]]:
     """Yield every command that reads a user-supplied path, with ``path`` filled in."""
-    yield ["analyze", "compare", path, path]
-    yield ["analyze", "export-predictions", path, "--output", "o.csv"]
+    yield ["export-predictions", path, "--output", "o.csv"]
     yield ["provenance", path]
     yield ["data", "check", path]
     yield ["visualize", "flow", path, "--output", "o.mp4"]
@@ -99,7 +98,7 @@ def test_invalid_paths_never_cause_a_traceback(
         ["visualize", "flow", "clip.mp4", "--output", "clip.mp4"],
         ["visualize", "gradcam", "x", "clip.mp4", "--output", "./clip.mp4"],
         ["visualize", "predicted-flow", "x", "clip.mp4", "--output", "clip.mp4"],
-        ["analyze", "export-predictions", "scores.h5", "--output", "scores.h5"],
+        ["export-predictions", "scores.h5", "--output", "scores.h5"],
         ["weights", "import", "torchvision/s3d", "s3d.pth", "--output", "s3d.pth"],
     ],
 )
@@ -163,7 +162,7 @@ def test_startup_avoids_heavy_imports(words: list[str], heavy: set[str], reposit
         ("results demo --confgfile x", "--confgfile"),
         ("gc --intermediates --keep other.yaml", "--keep"),
         ("estimate --profile profiles/slurm --cores 4", "--cores"),
-        ("analyze export-predictions scores.h5 -o out.csv --actions map.pbtxt", "--actions"),
+        ("export-predictions scores.h5 -o out.csv --actions map.pbtxt", "--actions"),
         ("visualize gradcam x in.mp4 -o out.mp4 --num-columns 3", "--num-columns"),
     ],
 )
@@ -233,13 +232,9 @@ def test_a_path_without_predictions_gets_a_pointer_to_the_scores_file(
         folder / "metrics.json": f"{folder}/scores.h5",
     }
     for path, remedy in {**remedies, frames: "scores.h5"}.items():
-        for command in (
-            ["analyze", "compare", str(path), str(path)],
-            ["analyze", "export-predictions", str(path), "--output", "o.csv"],
-        ):
-            assert main(command) == 2
-            message = capsys.readouterr().err
-            assert str(path) in message and remedy in message
+        assert main(["export-predictions", str(path), "--output", "o.csv"]) == 2
+        message = capsys.readouterr().err
+        assert str(path) in message and remedy in message
 
 
 def test_help_omits_the_type_of_flags_and_lists_the_common_run_options(capsys: pytest.CaptureFixture[str]) -> None:

@@ -12,7 +12,7 @@ COMMANDS = [
     ["results", "demo"],
     ["gc"],
     ["list", "experiments"],
-    ["train", "--experiment", "baseline_demo"],
+    ["train", "baseline_demo"],
     ["evaluate", "baseline_demo"],
 ]
 

@@ -1,6 +1,5 @@
-"""Test the commands ``results``, ``compare``, ``evaluate``, ``ensemble`` and ``report``."""
+"""Test the commands ``results``, ``evaluate``, ``ensemble`` and ``report``."""
 
-import json
 import re
 from pathlib import Path
 
@@ -36,23 +35,6 @@ def tree(tmp_path_factory: pytest.TempPathFactory) -> Layout:
     )
     assert main(["job", "ensemble", "--spec", ensemble.model_dump_json(), "--root", str(layout.root)]) == 0
     return layout
-
-
-def test_compare_prints_the_paired_difference(tree: Layout, capsys: pytest.CaptureFixture[str]) -> None:
-    paths = [tree.scores(name, "1", "0", "p") for name in ("d3d", "baseline")]
-    assert main(["analyze", "compare", *map(str, paths), "--json"]) == 0
-    record = json.loads(capsys.readouterr().out)
-    first, second = (ClassificationMetrics(ScoreFile(path)).summary()["video_top1"] for path in paths)
-    assert record["video_top1_difference"]["mean"] == pytest.approx(first - second)
-    assert record["video_top1_difference"]["num_videos"] == 6
-    assert len(record["per_class"]) == 3
-    assert record["distance"]["mse"] > 0
-    assert main(["analyze", "compare", *map(str, paths), "--classes", "2"]) == 0
-    shown = capsys.readouterr().out
-    assert "Video@1, first − second: " in shown and "95% CI" in shown
-    assert len(shown.splitlines()) == 2 + 2 + 2
-    assert main(["analyze", "compare", str(paths[0]), str(tree.root / "absent.h5")]) == 2
-    assert "absent.h5" in capsys.readouterr().err
 
 
 @pytest.mark.slow

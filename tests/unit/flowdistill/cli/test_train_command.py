@@ -29,7 +29,7 @@ def test_an_experiment_name_resolves_to_the_same_spec_as_in_the_workflow(
     monkeypatch.setattr("pipeline_lib.stages.evaluate.describe", str)
     for stage in ("train", "evaluate"):
         monkeypatch.setattr(f"pipeline_lib.stages.{stage}.run", lambda spec, root, *_, **__: calls.append((spec, root)))
-    assert main(["train", "--project", str(repository), "--experiment", "baseline_demo", "--seed", "1"]) == 0
+    assert main(["train", "--project", str(repository), "baseline_demo", "--seed", "1"]) == 0
     assert main(["evaluate", "--project", str(repository), "d3d_demo", "--root", "elsewhere"]) == 0
     assert calls == [
         (plan.replicate("baseline_demo", 1, 1).training, repository / "output"),
@@ -73,9 +73,9 @@ def test_an_invalid_override_is_reported_with_a_hint(repository: Path, setting: 
 @pytest.mark.parametrize(
     ("line", "hint"),
     [
-        ("train --experiment d3d_dmo --set recipe.steps=1", "`d3d_demo`"),
+        ("train d3d_dmo --set recipe.steps=1", "`d3d_demo`"),
         ("evaluate d3d_demo --protocol two_clip", "`two_clips`"),
-        ("train --experiment d3d_demo --split 4", "splits [1]"),
+        ("train d3d_demo --split 4", "splits [1]"),
     ],
 )
 def test_a_misspelled_name_gets_the_closest_match_as_a_hint(
@@ -127,7 +127,7 @@ def test_a_trial_does_not_write_to_the_experiment_folder(repository: Path, tmp_p
     }
     configfile = tmp_path / "my.yaml"
     configfile.write_text(yaml.safe_dump(overlay))
-    words = ["--experiment", "squares", "--project", str(repository), "--configfile", str(configfile)]
+    words = ["squares", "--project", str(repository), "--configfile", str(configfile)]
     assert main(["train", *words, "--overfit", "4", "--set", "recipe.steps=3"]) == 0
     trial = root / "trials/squares/1-0"
     log = [json.loads(line) for line in (trial / "metrics.jsonl").read_text().splitlines()]
@@ -139,7 +139,7 @@ def test_a_trial_does_not_write_to_the_experiment_folder(repository: Path, tmp_p
     assert json.loads((replicate.folder / "specification.json").read_text()) == replicate.training.model_dump(
         mode="json"
     )
-    assert main(["evaluate", *words[1:], "--num-workers", "0"]) == 0
+    assert main(["evaluate", *words, "--num-workers", "0"]) == 0
     (metrics,) = replicate.metrics
     assert json.loads(metrics.read_text())["num_videos"] == 8
     assert main(["train", *words, "--overfit", "0"]) == 2

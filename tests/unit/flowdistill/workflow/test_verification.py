@@ -21,6 +21,7 @@ from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.artifacts.provenance import check_page
 from pipeline_lib.artifacts.stage import sidecar_path
 from pipeline_lib.artifacts.tables import check_table
+from pipeline_lib.config.job_specs import FeaturesSpec
 from pipeline_lib.evaluation.evaluate import evaluate
 from pipeline_lib.evaluation.features import store_features
 from pipeline_lib.loading.columns import Column
@@ -94,9 +95,8 @@ def make_project(root: Path) -> Project:
     replicate = plan.replicate("teacher_demo")
     train(replicate.training, layout.root, replicate.folder)
     evaluate(replicate.evaluation("two_clips"), layout.root, replicate.scores("two_clips").parent, 1)
-    store_features(
-        replicate.stored_features("two_clips", ["Mixed_5c"]), layout.root, layout.features(*RUN, "two_clips"), 0
-    )
+    features = FeaturesSpec(**dict(replicate.evaluation("two_clips")), endpoints=["Mixed_5c"])
+    store_features(features, layout.root, layout.features(*RUN, "two_clips"), 0)
     write_report(plan.report("one"), layout.root, layout.report("one"))
     # Add a checkpoint, as an unfinished training run would leave it.
     Checkpoints(replicate.folder / "checkpoints", "origin", 2).save(1, {"step": 1})

@@ -1,4 +1,4 @@
-"""Test the flow command on real videos: visualizations, arrays, comparisons and errors."""
+"""Test the flow command on real videos: visualizations, comparisons and errors."""
 
 import subprocess
 from fractions import Fraction
@@ -6,7 +6,6 @@ from pathlib import Path
 
 import av
 import cv2
-import h5py
 import numpy as np
 import pytest
 import torch
@@ -46,15 +45,6 @@ def test_the_video_has_the_same_duration_as_its_source(tmp_path: Path, rate: str
     write_video(tmp_path / "video.mp4", iter(images), float(Fraction(rate)))
     with av.open(str(tmp_path / "video.mp4")) as container:
         assert container.streams.video[0].average_rate == Fraction(rate)
-
-
-@pytest.mark.media
-def test_the_saved_array_contains_the_flow(media: Path, tmp_path: Path) -> None:
-    out = tmp_path / "flow.h5"
-    assert main(["visualize", "flow", str(media / CLIP), "--frame-offset", "-2", "--output", str(out), *SMALL]) == 0
-    with h5py.File(out) as file:
-        assert file["motion"].shape[:2] == (3, 2) and file.attrs["frame_offset"] == -2
-        assert np.isfinite(file["motion"][:]).all() and np.abs(file["motion"][:]).max() > 0.05
 
 
 @pytest.mark.slow

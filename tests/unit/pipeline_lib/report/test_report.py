@@ -16,7 +16,6 @@ import pytest
 from report_tree import SPECIFICATION, copy_folder, printed, reported, text_of
 from small_tree import CLASSES
 
-from flowdistill.__main__ import main
 from flowdistill.workflow.verify import chain_of
 from pipeline_lib.artifacts.checksums import write_checked_json
 from pipeline_lib.artifacts.layout import Layout
@@ -243,9 +242,7 @@ def test_endpoint_error_is_compared_at_the_papers_precision() -> None:
     assert results_text(report).endswith(" 2.08")
 
 
-def test_rows_from_a_different_manifest_are_marked_and_not_compared(
-    tree: Layout, tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_rows_from_a_different_manifest_are_marked_and_not_compared(tree: Layout, tmp_path: Path) -> None:
     layout = Layout(tmp_path / "copy")
     for folder in ("manifests", "evaluations", "experiments"):
         copy_folder(tree, layout, folder)
@@ -274,8 +271,6 @@ def test_rows_from_a_different_manifest_are_marked_and_not_compared(
     assert entry.difference is None
     assert "different manifests" in entry.problem
     assert "different manifests" in text_of(page(report))
-    assert main(["analyze", "compare", str(path), str(layout.scores("baseline", "1", "0", "two_clips"))]) == 2
-    assert "different manifests" in capsys.readouterr().err
 
 
 def test_differences_use_the_groups_of_the_manifest(tree: Layout, tmp_path: Path) -> None:

@@ -14,6 +14,7 @@ from pipeline_lib.artifacts.manifest_summary import read_summary
 from pipeline_lib.config.job_specs import EvaluationSpec, TrainingSpec
 from pipeline_lib.evaluation.evaluate import evaluate
 from pipeline_lib.objectives import detection
+from pipeline_lib.report.results import SplitReplicates
 from pipeline_lib.report.tasks.detection import PRESENTATION
 from pipeline_lib.tasks.detection.average_precision import match_detections, mean_average_precision
 from pipeline_lib.tasks.detection.boxes import Boxes
@@ -124,7 +125,7 @@ def test_an_ensemble_averages_scores_and_corruption_is_detected(packed, spec, tm
     combine({"a": path, "b": path}, tmp_path / "scores.h5", dict(file.record))
     again = DetectionFile(tmp_path / "scores.h5")
     assert all(np.array_equal(again.read(row).scores, file.read(row).scores) for row in range(3))
-    assert PRESENTATION.comparison(path, tmp_path / "scores.h5").data["frame_map_difference"]["mean"] == 0.0
+    assert PRESENTATION.difference(SplitReplicates([path], [tmp_path / "scores.h5"]), {}).mean == 0.0
     data = bytearray((tmp_path / "scores.h5").read_bytes())
     offset = data.find(np.ascontiguousarray(file.read(1).scores).tobytes())
     data[offset] ^= 1

@@ -142,7 +142,7 @@ def test_the_ava_export_has_every_class_of_every_box_unless_limited(tmp_path: Pa
     record = make_record("evaluate", [], {"task": "detection", "protocol": protocol}, {}, {})
     write_detections(tmp_path / "scores.h5", [video], classes, [1], [actual], record)
     command = [
-        *("analyze", "export-predictions"),
+        "export-predictions",
         str(tmp_path / "scores.h5"),
         "--format",
         "ava",
@@ -214,7 +214,8 @@ def test_detectors_are_compared_on_their_common_videos(tmp_path: Path) -> None:
     actual, expected = (
         PRESENTATION.difference(SplitReplicates([paths[one]], [paths["flow"]]), {}) for one in ("rgb", "part")
     )
-    assert actual.as_data() == expected.as_data() and actual.num_videos == 2 and actual.mean > 0
+    assert (actual.mean, actual.low, actual.high) == (expected.mean, expected.low, expected.high)
+    assert actual.num_videos == expected.num_videos == 2 and actual.mean > 0
     classes = PRESENTATION.class_differences(SplitReplicates([paths["rgb"]], [paths["flow"]]))
     assert classes == PRESENTATION.class_differences(SplitReplicates([paths["part"]], [paths["flow"]]))
     assert [row.num_examples for row in classes] == [2 * FRAMES] * 2
@@ -232,12 +233,10 @@ def test_the_interval_between_two_detectors_resamples_groups(tmp_path: Path) -> 
     assert alone.mean == grouped.mean and alone.low > 0 > grouped.low
 
 
-def test_detectors_with_different_evaluation_rules_are_not_compared(
-    written: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_detectors_with_different_evaluation_rules_are_not_compared(written: Path, tmp_path: Path) -> None:
     other = write_videos(tmp_path / "other.h5", [np.tile(np.eye(2), (FRAMES, 1))] * 2, evaluator="pyslowfast")
-    assert main(["analyze", "compare", str(written), str(other)]) == 2
-    assert "`pascal` and `pyslowfast`" in capsys.readouterr().err
+    with pytest.raises(UserError, match="`pascal` and `pyslowfast`"):
+        PRESENTATION.difference(SplitReplicates([written], [other]), {})
 
 
 def test_nan_scores_are_refused(tmp_path: Path) -> None:
@@ -271,15 +270,11 @@ def test_an_ensemble_covers_the_videos_common_to_all_members(tmp_path: Path) -> 
 def test_the_ava_export_uses_action_ids(written: Path, tmp_path: Path) -> None:
     (tmp_path / "actions.pbtxt").write_text('item {\n  name: "sit"\n  id: 11\n}\n')
     out = ["--output", str(tmp_path / "ava.csv"), "--format", "ava", "--top", "2"]
-    assert (
-        main(["analyze", "export-predictions", str(written), *out, "--actions", str(tmp_path / "actions.pbtxt")]) == 0
-    )
+    assert main(["export-predictions", str(written), *out, "--actions", str(tmp_path / "actions.pbtxt")]) == 0
     rows = (tmp_path / "ava.csv").read_text().splitlines()
     assert len(rows) == 4 * FRAMES
     assert rows[0] == "video0,0000,0.000000,0.100000,0.400000,0.900000,11,0.20000000"
-    assert (
-        main(["analyze", "export-predictions", str(written), "--output", str(tmp_path / "all.csv"), "--top", "1"]) == 0
-    )
+    assert main(["export-predictions", str(written), "--output", str(tmp_path / "all.csv"), "--top", "1"]) == 0
     assert (tmp_path / "all.csv").read_text().splitlines()[1].endswith(",run,0.900000")
 
 

@@ -157,7 +157,7 @@ def test_metrics_and_differences_are_means_over_videos(tmp_path: Path) -> None:
     difference = PRESENTATION.difference(SplitReplicates([first], [second]), {})
     assert (difference.mean, difference.low, difference.high) == pytest.approx((-0.5, -0.5, -0.5))
     assert difference.num_videos == 2
-    assert "−0.500 px" in PRESENTATION.comparison(first, second).text(10)
+    assert "−0.500 px" in PRESENTATION.columns[0].format_difference(difference)
     four = write(tmp_path / "four.h5", dict.fromkeys("abcd", 1.0))
     assert PRESENTATION.difference(SplitReplicates([four], [four]), {"a": "video", "b": "video"}).num_groups == 3
     other = write(tmp_path / "other.h5", {"a": 1.0}, manifest="n")

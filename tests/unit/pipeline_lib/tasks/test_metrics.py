@@ -1,6 +1,5 @@
 """Test metrics against scikit-learn, SciPy and closed forms."""
 
-import re
 import tempfile
 from pathlib import Path
 
@@ -17,12 +16,11 @@ from pipeline_lib.config.experiments import Averaged
 from pipeline_lib.metrics.classification import expected_calibration_error
 from pipeline_lib.metrics.intervals import Difference, difference_of_videos, wilson_interval
 from pipeline_lib.report.results import SplitReplicates
-from pipeline_lib.report.tasks.classification import PRESENTATION, student_teacher_distance
+from pipeline_lib.report.tasks.classification import PRESENTATION
 from pipeline_lib.tasks.classification import predictions
 from pipeline_lib.tasks.classification import scores as score_files
 from pipeline_lib.tasks.classification.metrics import ClassificationMetrics, evaluate_video
 from pipeline_lib.tasks.classification.scores import (
-    ClipScores,
     LabeledVideo,
     ScoreFile,
     same_clips,
@@ -322,7 +320,9 @@ def test_ensembles_and_differences_use_the_common_videos(first_lacks: set[int], 
         assert actual.videos == expected.videos
         np.testing.assert_array_equal(whole(actual).logits, whole(expected).logits)
         np.testing.assert_array_equal(whole(actual).video, whole(expected).video)
-    assert paired_difference([one], [other]).as_data() == paired_difference(*([each] for each in common)).as_data()
+    actual, expected = paired_difference([one], [other]), paired_difference(*([each] for each in common))
+    for name in ("mean", "low", "high", "num_videos"):
+        assert getattr(actual, name) == getattr(expected, name)
 
 
 def test_no_common_video_is_an_error(tmp_path: Path) -> None:
@@ -343,30 +343,6 @@ def test_per_class_differences_add_up() -> None:
     )
     table = {entry["class"]: entry["accuracy"] for entry in ClassificationMetrics(first).class_table()}
     assert all(table[row.name] == pytest.approx(row.first, abs=1e-6) for row in rows)
-
-
-def test_a_class_with_one_video_has_no_interval(tmp_path: Path) -> None:
-    names, truth = ("walk", "run"), [0, 1, 1, 1]
-    videos = [LabeledVideo(f"v{row}", "validation", (names[label],)) for row, label in enumerate(truth)]
-    index = np.arange(4)
-    for name, predicted in (("first", [0, 1, 1, 0]), ("second", [1, 0, 1, 0])):
-        clips = ClipScores(0 * index, np.zeros(4, np.int8), np.eye(2, dtype=np.float32)[predicted])
-        score_files.write_scores(tmp_path / f"{name}.h5", videos, names, np.ones(4, int), [clips], {})
-    shown = PRESENTATION.comparison(tmp_path / "first.h5", tmp_path / "second.h5").text(2).splitlines()
-    assert re.fullmatch(r"walk +1 +100\.0 +0\.0 +\+100\.0 +–", shown[-2])
-    assert re.fullmatch(r"run +3 +66\.7 +33\.3 +\+33\.3 +−100\.0 … \+100\.0", shown[-1])
-
-
-def test_distance_equals_scipy() -> None:
-    student, teacher = random_scores(1), random_scores(2)
-    distance = student_teacher_distance(student, teacher)
-    ours, theirs = (special.softmax(whole(s).logits.astype(float), axis=1) for s in (student, teacher))
-    assert distance.kl == pytest.approx(stats.entropy(theirs, ours, axis=1).mean())
-    assert distance.mse == pytest.approx(
-        reference.mean_squared_error(whole(student).logits, whole(teacher).logits), rel=1e-5
-    )
-    assert distance.agreement == pytest.approx(np.mean(ours.argmax(axis=1) == theirs.argmax(axis=1)))
-    assert student_teacher_distance(teacher, teacher).kl == pytest.approx(0, abs=1e-12)
 
 
 def test_ensemble_is_the_mean_of_softmax(tmp_path: Path) -> None:

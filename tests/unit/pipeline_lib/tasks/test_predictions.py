@@ -19,8 +19,6 @@ from pipeline_lib.evaluation.evaluate import evaluate
 from pipeline_lib.stages.evaluate import describe
 from pipeline_lib.tasks.classification.scores import ScoreFile
 
-EXPORT = ("analyze", "export-predictions")
-
 
 @pytest.fixture(scope="module")
 def scores(tmp_path_factory: pytest.TempPathFactory) -> Path:
@@ -56,7 +54,7 @@ def expected(path: Path) -> tuple[list[str], np.ndarray]:
 
 @pytest.mark.slow
 def test_the_csv_lists_the_most_probable_classes_of_each_video(scores: Path, tmp_path: Path) -> None:
-    assert main([*EXPORT, str(scores), "-o", str(tmp_path / "all.csv"), "--top", "2"]) == 0
+    assert main(["export-predictions", str(scores), "-o", str(tmp_path / "all.csv"), "--top", "2"]) == 0
     ids, probabilities = expected(scores)
     classes = ScoreFile(scores).classes
     with open(tmp_path / "all.csv", newline="") as file:
@@ -70,19 +68,19 @@ def test_the_csv_lists_the_most_probable_classes_of_each_video(scores: Path, tmp
 
 
 def test_the_something_format_matches_the_official_lists(scores: Path, tmp_path: Path) -> None:
-    assert main([*EXPORT, str(scores), "-o", str(tmp_path / "test.csv"), "--format", "something"]) == 0
+    assert main(["export-predictions", str(scores), "-o", str(tmp_path / "test.csv"), "--format", "something"]) == 0
     ids, probabilities = expected(scores)
     classes = ScoreFile(scores).classes
     with open(tmp_path / "test.csv", newline="") as file:
         assert [tuple(row) for row in csv.reader(file, delimiter=";")] == [
             (id, classes[video_probs.argmax()]) for id, video_probs in zip(ids, probabilities, strict=True)
         ]
-    assert main([*EXPORT, str(scores), "--output", str(tmp_path / "x"), "--top", "0"]) == 2
+    assert main(["export-predictions", str(scores), "--output", str(tmp_path / "x"), "--top", "0"]) == 2
 
 
 def test_csv_output_is_refused_for_a_json_file_name(
     scores: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    assert main([*EXPORT, str(scores), "--output", str(tmp_path / "all.json")]) == 2
+    assert main(["export-predictions", str(scores), "--output", str(tmp_path / "all.json")]) == 2
     assert ".csv" in capsys.readouterr().err
     assert not list(tmp_path.iterdir())

@@ -8,7 +8,8 @@ import numpy as np
 import pytest
 import scipy.stats  # noqa: F401 (an import inside would count)
 
-from pipeline_lib.report.tasks.classification import student_teacher_distance
+from pipeline_lib.report.results import SplitReplicates
+from pipeline_lib.report.tasks.classification import PRESENTATION
 from pipeline_lib.tasks.classification.metrics import ClassificationMetrics
 from pipeline_lib.tasks.classification.predictions import combine
 from pipeline_lib.tasks.classification.scores import LabeledVideo, ScoreFile, finish_scores
@@ -49,7 +50,6 @@ def test_memory_does_not_grow_with_the_clips(tmp_path: Path) -> None:
     # Kill the job before its last video, and resume it.
     make(second, 2, NUM_VIDEOS - 1)
     assert peak_of(lambda: make(second, 3)) < FILE_BYTES / 8
-    members = {"a": ScoreFile(first), "b": ScoreFile(second)}
     assert peak_of(lambda: ClassificationMetrics(ScoreFile(first)).summary()) < FILE_BYTES / 4
     assert peak_of(lambda: combine({"a": first, "b": second}, tmp_path / "both.h5", {})) < FILE_BYTES / 4
-    assert peak_of(lambda: student_teacher_distance(*members.values())) < FILE_BYTES / 4
+    assert peak_of(lambda: PRESENTATION.difference(SplitReplicates([first], [second]), {})) < FILE_BYTES / 4

@@ -9,8 +9,8 @@ from fractions import Fraction
 from pathlib import Path
 from typing import Any
 
+import av
 import cv2
-import h5py
 import numpy as np
 import pytest
 import torch
@@ -365,12 +365,12 @@ def test_files_pipes_and_the_flow_command_read_the_same_frames(predictor: Predic
 def test_the_flow_command_reads_all_frames_or_reports_why_not(
     tmp_path: Path, capfd: pytest.CaptureFixture[str], caplog: pytest.LogCaptureFixture
 ) -> None:
-    path, output = write(tmp_path / "a.mp4", panning(300)[:, :32, :32]), tmp_path / "flow.h5"
+    path, output = write(tmp_path / "a.mp4", panning(300)[:, :32, :32]), tmp_path / "flow.mp4"
     command = ["visualize", "flow", str(path), "--method", "frame_difference", "--output", str(output)]
     for limit, count in (([], 299), (["--max-frames", "20"], 19)):
         assert main([*command, *limit]) == 0
-        with h5py.File(output) as file:
-            assert len(file["motion"]) == count
+        with av.open(str(output)) as container:
+            assert container.streams.video[0].frames == count
     assert "20 of 300" in capfd.readouterr().err + caplog.text
 
 
