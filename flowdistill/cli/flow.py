@@ -6,7 +6,7 @@ import os
 import re
 import shlex
 from collections.abc import Sequence
-from dataclasses import asdict, dataclass, replace
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Literal
 
@@ -37,16 +37,11 @@ def _file_option(*names: str, **settings: Any) -> Any:
 
 @dataclass(kw_only=True)
 class MotionOptions:
-    """Options that apply only to videos. They default to None, so that they can be rejected for shards."""
+    """Options that choose the frames and how their motion is computed."""
 
-    method: Annotated[
-        str | None,
-        _motion_option(help="tvl1, farneback, dis, raft, flow_edges or frame_difference.", show_default="tvl1"),
-    ] = None
+    method: Annotated[str, _motion_option(help="tvl1, farneback, dis, raft, flow_edges or frame_difference.")] = "tvl1"
     parameters: Annotated[str | None, _motion_option(help="The method's parameters as JSON.")] = None
-    frame_offset: Annotated[
-        int | None, _motion_option(help="Compute the flow from frame t to frame t + offset.", show_default="1")
-    ] = None
+    frame_offset: Annotated[int, _motion_option(help="Compute the flow from frame t to frame t + offset.")] = 1
     short_side: Annotated[int | None, _motion_option(min=16, help="Downscale frames to this short side.")] = None
     size: Annotated[str | None, _motion_option(help="Resize frames to exactly this size.", metavar="WxH")] = None
     fps: Annotated[float | None, _motion_option(min=0.001, help="Drop or repeat frames to reach this rate.")] = None
@@ -54,23 +49,18 @@ class MotionOptions:
         False
     )
     on_decode_error: Annotated[
-        Literal["reject", "keep"] | None,
-        _motion_option(help="Skip a damaged video, or keep the frames that decode.", show_default="reject"),
-    ] = None
-    device: Annotated[
-        Literal["auto", "cpu", "cuda"] | None, _motion_option(help="Device to run on.", show_default="auto")
-    ] = None
+        Literal["reject", "keep"], _motion_option(help="Skip a damaged video, or keep the frames that decode.")
+    ] = "reject"
+    device: Annotated[Literal["auto", "cpu", "cuda"], _motion_option(help="Device to run on.")] = "auto"
 
     def motion(self) -> "Motion":
         """Validate the method and its parameters."""
         from pipeline_lib.config.data import Motion
 
-        method = self.method or "tvl1"
-        frame_offset = 1 if self.frame_offset is None else self.frame_offset
-        common.check_motion("--method", method, frame_offset)
-        bound = _OTHER_BOUNDS.get(method, _DEFAULT_BOUND)
+        common.check_motion("--method", self.method, self.frame_offset)
+        bound = _OTHER_BOUNDS.get(self.method, _DEFAULT_BOUND)
         parameters = common.parse_parameters(self.parameters or "{}")
-        return Motion(method=method, frame_offset=frame_offset, bound=bound, parameters=parameters)
+        return Motion(method=self.method, frame_offset=self.frame_offset, bound=bound, parameters=parameters)
 
     def parsed_size(self) -> tuple[int, int] | None:
         """Parse ``--size`` as a width and a height."""
@@ -91,9 +81,9 @@ class FileOptions:
         Literal["jpg", "npy"], _file_option(help="denseflow's 8-bit images, or one float32 array per video.")
     ] = "jpg"
     frames: Annotated[bool, _file_option("--frames", help="Also write the RGB frames, as img_00000.jpg.")] = False
-    bound: Annotated[
-        float | None, _file_option(min=0.001, help="Clip images at ±bound pixels.", show_default="20, or the shard's")
-    ] = None
+    bound: Annotated[float | None, _file_option(min=0.001, help="Clip images at ±bound pixels.", show_default="20")] = (
+        None
+    )
     quality: Annotated[int | None, _file_option(min=1, max=100, help="JPEG quality.", show_default="95")] = None
     start_index: Annotated[
         int | None, _file_option(min=0, max=1, help="Number of the first image.", show_default="0")
@@ -115,30 +105,6 @@ class FileOptions:
                 common.reject_options("--format npy", quality=self.quality, start_index=self.start_index)
         file_format = FileFormat(kind.channels, kind.frame_offset, self.bound or kind.bound, self.format)
         return replace(file_format, quality=self.quality or file_format.quality, start_index=self.start_index or 0)
-
-
-def _find_shards(patterns: Sequence[str]) -> list[Path]:
-    """Return the shards that the arguments name, or an empty list if they name videos."""
-    from pipeline_lib.datasets.matching import VIDEO_SUFFIXES
-
-    groups = []
-    for path in map(Path, patterns):
-        if path.suffix == ".h5" and not path.is_dir():
-            # The shells of Windows do not expand patterns.
-            groups.append(sorted(path.parent.glob(path.name)) or [path])
-        elif path.is_dir() and all(
-            child.is_file() and child.suffix.lower() not in VIDEO_SUFFIXES for child in _visible(path)
-        ):
-            groups.append([child for child in _visible(path) if child.suffix == ".h5"])
-        else:
-            groups.append([])
-    if any(groups) and not all(groups):
-        raise UserError("Pass either videos or shards, and write them to different output folders.")
-    return list(dict.fromkeys(shard.absolute() for group in groups for shard in group))
-
-
-def _visible(folder: Path) -> list[Path]:
-    return sorted(child for child in folder.iterdir() if not child.name.startswith("."))
 
 
 def _find_videos(patterns: Sequence[str], output: Path, class_folder: bool) -> dict[Path, str]:
@@ -210,7 +176,7 @@ def _check_local(video: str) -> None:
 def flow(
     videos: Annotated[
         list[str],
-        Argument(help="Videos, folders of videos or of frames, patterns, .txt lists, or the workflow's motion shards."),
+        Argument(help="Videos, folders of videos or of frames, patterns, or .txt lists."),
     ],
     output: Annotated[Path, common.output_option("The folder to write, which gets one subfolder per video.")],
     *,
@@ -226,35 +192,26 @@ def flow(
     Bad videos are skipped and reported, and the exit status is then 1.
     """
     common.check_output(output / ".flowdistill")
-    shards = _find_shards(videos)
-    if shards:
-        common.reject_options("shards, whose motion is already computed", **asdict(options))
-        common.reject_options("shards, whose videos are named by their ID", class_folder=files.class_folder)
-        kind = _motion_of_shards(shards)
-    else:
-        kind = options.motion()
-        size = options.parsed_size()
-        paths = _find_videos(videos, output, files.class_folder)
-        if any(path.is_dir() for path in paths):
-            common.reject_options("folders of frames, whose frame rate is unknown", fps=options.fps)
+    kind = options.motion()
+    size = options.parsed_size()
+    paths = _find_videos(videos, output, files.class_folder)
+    if any(path.is_dir() for path in paths):
+        common.reject_options("folders of frames, whose frame rate is unknown", fps=options.fps)
 
-    from flowdistill.flow.folder import ADJUSTED, FAILED, export_shards, write_motion
+    from flowdistill.flow.folder import ADJUSTED, FAILED, write_motion
     from flowdistill.flow.planning import Destination
     from flowdistill.flow.sources import FrameOptions
 
     destination = Destination(output, files.file_format(kind), files.frames, files.overwrite)
-    if shards:
-        summary = export_shards(shards, kind, destination, cores or cpu.cores())
-    else:
-        summary = write_motion(
-            paths,
-            kind,
-            FrameOptions(options.short_side, size, options.fps, options.normalize_contrast),
-            destination,
-            device=options.device or "auto",
-            num_threads=cores or cpu.cores(),
-            keep_corrupt=options.on_decode_error == "keep",
-        )
+    summary = write_motion(
+        paths,
+        kind,
+        FrameOptions(options.short_side, size, options.fps, options.normalize_contrast),
+        destination,
+        device=options.device,
+        num_threads=cores or cpu.cores(),
+        keep_corrupt=options.on_decode_error == "keep",
+    )
 
     counts = f"{counted(summary.num_written, 'video')} written, {summary.num_up_to_date} up to date"
     details = f", bound {destination.file_format.bound:g}" if files.format == "jpg" else ""
@@ -267,16 +224,3 @@ def flow(
         print("  " + first_few(problems, separator="\n  "))
         print(f"The failed videos are listed in {output / FAILED}.")
     return 1 if summary.problems else 0
-
-
-def _motion_of_shards(shards: Sequence[Path]) -> "Motion":
-    """Return the motion that all shards hold."""
-    from flowdistill.flow.sources import motion_settings
-    from pipeline_lib.config.data import Motion
-    from pipeline_lib.config.errors import parsed
-
-    settings = motion_settings(shards[0])
-    for shard in shards[1:]:
-        if motion_settings(shard) != settings:
-            raise UserError(f"{shards[0]} and {shard} hold different motions. Write them to different output folders.")
-    return parsed(Motion, settings, str(shards[0]))

@@ -25,21 +25,14 @@ import torch
 from flowdistill.flow.estimators import open_estimator
 from flowdistill.flow.files import PartialVideo
 from flowdistill.flow.planning import ConflictError, Destination, Job, Planner, file_pattern, raise_conflicts
-from flowdistill.flow.sources import (
-    FrameOptions,
-    Source,
-    VideoFile,
-    probe_videos,
-    shard_video_name,
-    stored_videos,
-)
+from flowdistill.flow.sources import FrameOptions, VideoFile, probe_videos
 from pipeline_lib.artifacts.atomic import atomic_path
 from pipeline_lib.artifacts.checksums import digest, file_digest
 from pipeline_lib.artifacts.locks import LockHeldError, artifact_lock
 from pipeline_lib.artifacts.progress import Progress
 from pipeline_lib.config.data import Motion
 from pipeline_lib.utils.errors import UserError, counted, first_few
-from pipeline_lib.utils.platforms import allow_open_files, check_path_length
+from pipeline_lib.utils.platforms import check_path_length
 from pipeline_lib.video.content import printable
 from pipeline_lib.video.decode import DecodingError
 from pipeline_lib.video.flow_folders import FRAMES, OutputRecord, VideoInfo, read_records, write_records
@@ -117,24 +110,6 @@ def write_motion(
         return run.write(sources, num_threads, estimator.num_threads)
 
 
-def export_shards(shards: Sequence[Path], kind: Motion, destination: Destination, num_threads: int) -> Summary:
-    """Write the videos in the workflow's motion shards into a folder each, named by their ID.
-
-    Args:
-        shards: The absolute paths of shards that hold the same motion.
-        kind: That motion.
-        destination: Where and how to write.
-        num_threads: The number of cores to use.
-    """
-    # A shard stays open once it has been read.
-    allow_open_files(2 * len(shards) + 1024)
-    videos = stored_videos(shards, destination.with_frames)
-    _check_distinct([(shard_video_name(video.id), video.origin) for video in videos])
-
-    run = _Run(Planner(destination, {"shards": kind.model_dump(mode="json")}, {}))
-    return run.write({shard_video_name(video.id): video for video in videos}, num_threads, num_threads)
-
-
 def _check_distinct(names_and_origins: Sequence[tuple[str, str]]) -> None:
     """Raise ``UserError`` if two videos have the same name. Windows and macOS ignore its case."""
     origins = defaultdict(list)
@@ -183,7 +158,7 @@ class _Run:
         if not self._destination.overwrite:
             raise_conflicts(planner.other_options())
 
-    def write(self, sources: Mapping[str, Source], num_cores: int, num_workers: int) -> Summary:
+    def write(self, sources: Mapping[str, VideoFile], num_cores: int, num_workers: int) -> Summary:
         """Write videos by name, with ``num_workers`` threads that compute chunks."""
         unfinished = self._find_unfinished(sources)
         if unfinished:
@@ -207,15 +182,15 @@ class _Run:
         """Lock a video against other processes, or raise ``LockHeldError``. The lock ends with its process."""
         return artifact_lock(self._root / STATE / "locks" / digest(name.casefold())[:32], wait_seconds=0)
 
-    def _partial(self, name: str, source: Source) -> PartialVideo:
+    def _partial(self, name: str, source: VideoFile) -> PartialVideo:
         inputs = [source.digest, self._planner.motion_options]
         return PartialVideo(self._root / name, self._destination.file_format, inputs)
 
-    def _num_pairs(self, source: Source) -> int:
+    def _num_pairs(self, source: VideoFile) -> int:
         """Return the expected number of pairs."""
         return max(source.num_frames - abs(self._destination.file_format.frame_offset), 0)
 
-    def _find_unfinished(self, sources: Mapping[str, Source]) -> dict[str, Source]:
+    def _find_unfinished(self, sources: Mapping[str, VideoFile]) -> dict[str, VideoFile]:
         """Select the videos to write. Raise ``UserError`` before any work if one of them would destroy something."""
         unfinished = {}
         conflicts = []
@@ -235,7 +210,7 @@ class _Run:
         raise_conflicts(conflicts)
         return unfinished
 
-    def _plan_unlocked(self, name: str, source: Source) -> Job | None:
+    def _plan_unlocked(self, name: str, source: VideoFile) -> Job | None:
         """Plan a video without locking it. Return None if that has to wait until another process has written it."""
         if source.problem:
             return self._planner.plan(name, source)
@@ -259,13 +234,13 @@ class _Run:
             self._summary.adjustments[job.source.origin] = "; ".join(notes)
             logger.warning(f"warning: {job.source.origin}: {'; '.join(notes)}")
 
-    def _reject(self, name: str, source: Source, problem: str) -> None:
+    def _reject(self, name: str, source: VideoFile, problem: str) -> None:
         if self._destination.file_format.output_name in read_records(self._root / name):
             problem += f"; {self._root / name} still holds an earlier result"
         self._summary.problems[source.origin] = problem
         logger.warning(f"warning: skipping {source.origin}: {problem}")
 
-    def _write_videos(self, sources: Mapping[str, Source], num_cores: int, num_workers: int) -> None:
+    def _write_videos(self, sources: Mapping[str, VideoFile], num_cores: int, num_workers: int) -> None:
         """Write videos in parallel. Wait for those that other processes hold, and take over if such a process dies."""
         num_readers = min(num_cores, len(sources))
         decoder_threads = min(num_cores // num_readers, _MAX_DECODER_THREADS)
@@ -302,7 +277,7 @@ class _Run:
                     except (DecodingError, ConflictError) as error:
                         self._reject(name, sources[name], str(error))
 
-    def _write_video(self, name: str, source: Source, pool: "_ChunkPool", decoder_threads: int) -> Job:
+    def _write_video(self, name: str, source: VideoFile, pool: "_ChunkPool", decoder_threads: int) -> Job:
         """Lock a video, write what its folder still lacks, and return what that was."""
         partial = self._partial(name, source)
         with self._lock(name):

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from flowdistill.flow.files import FileFormat
-from flowdistill.flow.sources import Source
+from flowdistill.flow.sources import VideoFile
 from pipeline_lib.datasets.matching import folders_below
 from pipeline_lib.utils.errors import UserError, first_few
 from pipeline_lib.video.decode import DecodingError
@@ -100,7 +100,7 @@ class Job:
     """
 
     name: str
-    source: Source
+    source: VideoFile
     footage: str
     records: dict[str, OutputRecord]
     outputs: dict[str, dict[str, Any]] = field(default_factory=dict)
@@ -166,7 +166,7 @@ class Planner:
         differences = first_few(_differences(record.options, self._options[output]), separator=", ")
         return ConflictError(_OTHER_OPTIONS, f"{file_pattern(name, output)} ({differences})")
 
-    def plan(self, name: str, source: Source) -> Job:
+    def plan(self, name: str, source: VideoFile) -> Job:
         """Decide what to write for a video. This changes no file.
 
         Raises:
@@ -178,7 +178,7 @@ class Planner:
         records = read_records(folder)
         files = list_outputs(folder)
         records = {key: record for key, record in records.items() if files.get(key, set()) & record.files.keys()}
-        job = Job(name, source, "" if _is_same_folder(source.origin, folder) else source.footage, records)
+        job = Job(name, source, "" if _is_same_folder(source.origin, folder) else source.digest, records)
 
         for output, options in self._options.items():
             is_complete = output in records and files[output].issuperset(records[output].files)
@@ -214,13 +214,7 @@ class Planner:
     def _is_current(self, job: Job, output: str) -> bool:
         """Return whether an existing output was made from the job's source, with the options of this run."""
         record = job.records[output]
-        if record.options != self._options[output]:
-            return False
-        if output != FRAMES:
-            return record.digest == job.source.digest
-        # The motion shards of several offsets have the same frames, unless the workflow has replaced the video.
-        motion = job.records.get(self._motion)
-        return record.footage == job.footage and (motion is None or motion.digest == job.source.digest)
+        return record.options == self._options[output] and record.digest == job.source.digest
 
     def _find_obsolete(self, job: Job, owned: Sequence[str]) -> None:
         """List the outputs that the job replaces or contradicts. Raise ``ConflictError`` if they must stay."""

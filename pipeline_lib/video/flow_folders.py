@@ -40,7 +40,7 @@ class OutputRecord(BaseModel):
     """The provenance of one output of a video.
 
     Attributes:
-        source: The absolute path of the video, or the folder of its shard and its ID.
+        source: The absolute path of the video.
         digest: The SHA-256 of the source.
         footage: Identifies the video that the files show. Empty if they were computed from the folder's own frames.
         options: Everything else that determines the files.

@@ -27,7 +27,6 @@ from flowdistill.__main__ import main
 from flowdistill.flow import files
 from flowdistill.flow.estimators import CpuEstimator
 from flowdistill.flow.files import FileFormat
-from flowdistill.flow.sources import shard_video_name
 from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.config.data import DatasetConfig, FrameFormat, Motion
 from pipeline_lib.config.job_specs import FramesSpec, ManifestSpec, MotionSpec
@@ -38,7 +37,7 @@ from pipeline_lib.motion.precomputed import pack_motion
 from pipeline_lib.motion.quantize import Quantization, decode_image
 from pipeline_lib.motion.self_test import SHIFT, moving_texture
 from pipeline_lib.utils.errors import UserError
-from pipeline_lib.video.content import eval_only, read_shard_list, write_shard_list
+from pipeline_lib.video.content import write_shard_list
 from pipeline_lib.video.extract_frames import extract_frames
 from pipeline_lib.video.ffmpeg import ffmpeg_executable
 from pipeline_lib.video.flow_folders import read_records
@@ -75,7 +74,7 @@ def reported(report: str, root: str = "out") -> set[str]:
     """Return the stems of the videos in one of the reports."""
     path = Path(root, ".flowdistill", f"{report}.csv")
     lines = path.read_text(encoding="utf-8").splitlines() if path.exists() else []
-    return {Path(row["video"].rpartition(": ")[2]).stem for row in csv.DictReader(lines)}
+    return {Path(row["video"]).stem for row in csv.DictReader(lines)}
 
 
 def ffmpeg(*words: str | Path) -> None:
@@ -100,11 +99,6 @@ def test_quantization_matches_denseflow(value: float, bound: int) -> None:
     # Python's round, like cvRound, rounds ties to even.
     expected = 255 if value > bound else 0 if value < -bound else round(255 * (value + bound) / (2 * bound))
     assert FileFormat(("u", "v"), 1, bound).convert(torch.tensor(value)).item() == expected
-
-
-@given(st.text("ab./\\:", min_size=1))
-def test_no_video_id_escapes_the_output_folder(video_id: str) -> None:
-    assert Path("out", shard_video_name(video_id)).resolve().is_relative_to(Path("out").resolve())
 
 
 def test_nested_videos_get_the_denseflow_layout_and_opencv_flow() -> None:
@@ -457,22 +451,16 @@ def stored_motion(path: Path) -> np.ndarray:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("offset", [1, 2, -2])
-def test_shards_survive_an_export_and_an_import(offset: int) -> None:
-    video = write_video(Path("a.mp4"), moving_texture(12, 48, 64)[[0, 1, 3, 4, 7, 8, 9]])
+def test_the_workflow_imports_the_flow_that_it_would_compute(offset: int) -> None:
+    video = write_video(Path("videos/jump/a.mp4"), moving_texture(12, 48, 64)[[0, 1, 3, 4, 7, 8, 9]])
     layout = Layout(Path("output"))
     motion = layout.motion("d", "f", "m", "000")
     spec = motion_spec(method="farneback", frame_offset=offset, bound=12.0)
     extract_motion(spec, frame_shard(layout, {"jump/a": video}), motion, 1)
     expected = stored_motion(motion)
 
-    assert flow(motion.parent, "-o", "arrays", "--format", "npy") == 0
-    np.testing.assert_array_equal(
-        np.load(next(Path("arrays/jump/a").glob("flow*"))), expected[:-offset] if offset > 0 else expected[2:]
-    )
-    assert flow(motion, "-o", "out", "--method", "tvl1") == flow(layout.frames("d", "f", "000"), "-o", "out") == 2
-    assert flow(motion, "-o", "out", "--frames") == 0
-    assert flow(video, "-o", "direct", "--method", "farneback", "--frame-offset", str(offset), "--frames") == 0
-    assert contents("out/jump/a").keys() == contents("direct/a").keys()
+    options = ("--method", "farneback", "--frame-offset", str(offset), "--bound", "12", "--frames")
+    assert flow("videos", "-o", "out", *options) == 0
 
     (listed,) = read_rawframes(DatasetConfig(format="rawframes", videos=["out"])).videos
     assert (listed.id, listed.labels) == ("jump/a", ("jump",))
@@ -486,26 +474,6 @@ def test_shards_survive_an_export_and_an_import(offset: int) -> None:
             pack_motion(spec, frames, Path("list.json"), imported.motion("d", "f", name, "000"), 1)
     assert np.abs(stored_motion(imported.motion("d", "f", "right", "000")) - expected).mean() < 0.1
     assert offset == 1 or Shard(imported.motion("d", "f", "wrong", "000")).rejected
-
-
-@pytest.mark.slow
-def test_an_export_accounts_for_every_video_of_the_dataset() -> None:
-    for seed, name in enumerate(["train/x/a", "train/x/b", "train/x/c", "train/x/d", "validation/x/held_out"]):
-        noise_video(f"videos/{name}.mp4", 8, seed)
-    Path("videos/train/x/broken.mp4").write_text("<html>")
-    layout = Layout(Path("output"))
-    dataset = DatasetConfig(format="folder", videos=["videos"], num_shards=2, min_short_side=16)
-    build_manifest(ManifestSpec(name="d", dataset=dataset), layout.manifest_folder("d"), 1)
-
-    # The second shard has not been computed.
-    listed = read_shard_list(layout.shard_list("d", "000"))
-    frames = frame_shard(layout, {video["id"]: Path(video["path"]) for video in listed})
-    spec = motion_spec(method="frame_difference", training_videos_only=True)
-    extract_motion(spec, frames, layout.motion("d", "f", "m", "000"), 1, eval_only=eval_only(listed))
-    assert flow("output/motion/d/f/m", "-o", "out") == 1
-
-    written = {path.name for path in Path("out").glob("[!.]*/x/*")}
-    assert 0 < len(written) < 4 and reported("failed") == {*"abcd", "held_out", "broken"} - written
 
 
 @pytest.mark.slow
