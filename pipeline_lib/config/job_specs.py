@@ -9,7 +9,7 @@ from typing import Any
 from pydantic import Field
 
 from pipeline_lib.config.base import Section, non_default
-from pipeline_lib.config.data import DatasetConfig, FrameFormat, Motion, SyntheticConfig
+from pipeline_lib.config.data import DatasetConfig, FrameFormat, Motion
 from pipeline_lib.config.download import Download
 from pipeline_lib.config.experiments import Averaged, EvalConfig
 from pipeline_lib.config.models import ModelConfig
@@ -156,8 +156,6 @@ class EvaluationSpec(Section):
     training: TrainingSpec
     protocol_name: str
     protocol: EvalConfig
-    synthetic: SyntheticConfig | None = None
-    """The generator's settings, if the dataset is synthetic and the task needs them."""
 
     @property
     def path_parts(self) -> tuple[str, int, int, str]:

@@ -159,8 +159,6 @@ class TaskEntry(NamedTuple):
     """Whether the saved predictions can be averaged by an ensemble."""
     needs_keyframes: bool = False
     """Whether the task requires a dataset with keyframes and boxes."""
-    needs_render_parameters: bool = False
-    """Whether the task reads a synthetic dataset's rendering parameters to derive ground-truth motion."""
     exports: tuple[str, ...] = ()
     """The values that a protocol's ``export`` can have."""
     has_logits: bool = False
@@ -171,7 +169,7 @@ TASKS: dict[str, TaskEntry] = {
     "classification": TaskEntry(exports=("csv", "something"), has_logits=True),
     "multi_label": TaskEntry(exports=("csv",), has_logits=True),
     "detection": TaskEntry(needs_keyframes=True, exports=("csv",)),
-    "flow": TaskEntry(compares_with=("flow",), averages=False, needs_render_parameters=True),
+    "flow": TaskEntry(compares_with=("flow",), averages=False),
 }
 
 

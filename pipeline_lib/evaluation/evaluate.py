@@ -5,7 +5,7 @@ Only the modalities that the model and the task need are read, so an RGB model n
 
 from collections import Counter
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
@@ -144,9 +144,7 @@ class Evaluator:
             proposals=self.spec.protocol.proposals,
         )
         self.task.check(self.trained.classes, index, f"{self.weights} on {training.dataset}")
-        if training.objective.proposes_boxes:
-            index = index.with_whole_frames()
-        return replace(index, synthetic=self.spec.synthetic)
+        return index.with_whole_frames() if training.objective.proposes_boxes else index
 
     def predict(
         self,

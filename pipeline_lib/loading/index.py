@@ -16,7 +16,6 @@ from pipeline_lib.artifacts.layout import Layout, shard_names
 from pipeline_lib.artifacts.manifest_summary import read_summary
 from pipeline_lib.artifacts.provenance import artifacts_digest
 from pipeline_lib.artifacts.tables import read_table
-from pipeline_lib.config.data import SyntheticConfig
 from pipeline_lib.loading.columns import Column, SharedPickle
 from pipeline_lib.loading.keyframes import Keyframes, read_keyframes
 from pipeline_lib.loading.sampling import StoredVideo
@@ -104,8 +103,6 @@ class ClipIndex:
     """Keyframes and their boxes, if they were read."""
     frame_format: dict[str, Any] | None = None
     """How the frames were scaled and stored, as the shards record it."""
-    synthetic: SyntheticConfig | None = None
-    """The generator's settings, if the videos are synthetic and their ground-truth flow is needed."""
     in_memory: Mapping[Path, FrameSource] | None = None
     """Sources to read instead of the files at ``frames_paths`` and ``motion_paths``."""
 

@@ -30,7 +30,7 @@ from pipeline_lib.config.model_options import ImageNet
 from pipeline_lib.config.model_registry import resolve
 from pipeline_lib.config.models import ModelConfig, builtin_weights
 from pipeline_lib.config.objective_registry import Objective
-from pipeline_lib.config.registry import TASKS, eval_modalities, streams
+from pipeline_lib.config.registry import eval_modalities, streams
 from pipeline_lib.config.root import Config
 from pipeline_lib.config.training import Recipe
 from pipeline_lib.utils.errors import UserError
@@ -458,16 +458,8 @@ class Replicate:
 
     def evaluation(self, protocol: str) -> EvaluationSpec:
         """Return the spec for evaluation and retrieval."""
-        training = self.training
-        motion = training.motion_kind
-        # Synthetic videos have ground-truth flow only between consecutive frames.
-        renders_flow = TASKS[self.task].needs_render_parameters and motion is not None and motion.frame_offset == 1
         return EvaluationSpec(
-            task=self.task,
-            training=training,
-            protocol_name=protocol,
-            protocol=self.protocol(protocol),
-            synthetic=self.configuration.datasets[self.dataset].synthetic if renders_flow else None,
+            task=self.task, training=self.training, protocol_name=protocol, protocol=self.protocol(protocol)
         )
 
     def stored_features(self, protocol: str) -> FeaturesSpec:

@@ -1,4 +1,4 @@
-"""Synthetic videos whose classes differ only in motion, with ground-truth optical flow.
+"""Synthetic videos whose classes differ only in motion.
 
 Each video shows one or more bright, saturated objects on a dark textured background, with varying lighting and slight
 camera shake. All appearance factors (texture, color, shape, size, position, lighting, resolution) are sampled
@@ -195,30 +195,6 @@ def render_frame(scene: Scene, frame: int) -> npt.NDArray[np.uint8]:
 def render(scene: Scene) -> npt.NDArray[np.uint8]:
     """Render all frames as uint8 (T, H, W, 3) RGB in display orientation."""
     return np.stack([render_frame(scene, frame) for frame in range(scene.num_frames)])
-
-
-def displacement(scene: Scene, frame: int) -> Doubles:
-    """Compute the flow from one frame to the next, including pixels that become occluded.
-
-    Returns:
-        (H, W, 2) flow as u (right) and v (down) in pixels, in display orientation.
-    """
-    flow = np.empty((scene.height, scene.width, 2))
-    flow[:] = scene.camera[frame + 1] - scene.camera[frame]
-    for number, center, rgba in layers(scene, frame):
-        trajectory = scene.objects[number].pose
-        growth = trajectory.radius[frame + 1] / trajectory.radius[frame]
-        turn = trajectory.angle[frame + 1] - trajectory.angle[frame]
-        cos = growth * np.cos(turn)
-        sin = growth * np.sin(turn)
-        track = np.column_stack([trajectory.x, trajectory.y]) + scene.camera
-        step = track[frame + 1] - track[frame]
-        rows, columns = np.nonzero(rgba[..., 3] >= 0.5)
-        x = columns - center[0]
-        y = rows - center[1]
-        flow[rows, columns, 0] = step[0] + cos * x - sin * y - x
-        flow[rows, columns, 1] = step[1] + sin * x + cos * y - y
-    return flow
 
 
 KEYFRAME_GAP = 4

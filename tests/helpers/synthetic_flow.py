@@ -4,8 +4,8 @@ import cv2
 import numpy as np
 import numpy.typing as npt
 
-from pipeline_lib.synthetic.objects import Floats
-from pipeline_lib.synthetic.videos import Scene, displacement, layers
+from pipeline_lib.synthetic.objects import Doubles, Floats
+from pipeline_lib.synthetic.videos import Scene, layers
 
 
 def opacities(scene: Scene, frame: int) -> list[Floats]:
@@ -14,6 +14,30 @@ def opacities(scene: Scene, frame: int) -> list[Floats]:
     for number, _, rgba in layers(scene, frame):
         alphas[number] = np.maximum(alphas[number], rgba[..., 3])
     return alphas
+
+
+def displacement(scene: Scene, frame: int) -> Doubles:
+    """Compute the flow from one frame to the next, including pixels that become occluded.
+
+    Returns:
+        (H, W, 2) flow as u (right) and v (down) in pixels, in display orientation.
+    """
+    flow = np.empty((scene.height, scene.width, 2))
+    flow[:] = scene.camera[frame + 1] - scene.camera[frame]
+    for number, center, rgba in layers(scene, frame):
+        trajectory = scene.objects[number].pose
+        growth = trajectory.radius[frame + 1] / trajectory.radius[frame]
+        turn = trajectory.angle[frame + 1] - trajectory.angle[frame]
+        cos = growth * np.cos(turn)
+        sin = growth * np.sin(turn)
+        track = np.column_stack([trajectory.x, trajectory.y]) + scene.camera
+        step = track[frame + 1] - track[frame]
+        rows, columns = np.nonzero(rgba[..., 3] >= 0.5)
+        x = columns - center[0]
+        y = rows - center[1]
+        flow[rows, columns, 0] = step[0] + cos * x - sin * y - x
+        flow[rows, columns, 1] = step[1] + sin * x + cos * y - y
+    return flow
 
 
 def true_flow(scene: Scene) -> tuple[Floats, npt.NDArray[np.bool_]]:

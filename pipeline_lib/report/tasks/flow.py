@@ -34,10 +34,6 @@ class FlowPresentation(Presentation):
         ),
         _error("moving_end_point_error", "EPE where it moves"),
         _error("moving_end_point_error_zeros", "No motion there", reported=False),
-        _error(
-            "true_end_point_error", "EPE to true flow", "The true flow is the ground truth of the synthetic videos."
-        ),
-        _error("true_end_point_error_reference", "Reference to true flow"),
     )
 
     def difference(self, split: SplitReplicates, groups: Groups) -> Difference:

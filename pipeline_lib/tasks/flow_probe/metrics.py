@@ -46,9 +46,6 @@ def compute_metrics(predictions: Path) -> dict[str, Any]:
         # Without moving positions these metrics are undefined, not 0.
         if totals["moving"]:
             metrics[f"moving_{metric}"] = totals[f"moving_{name}"] / totals["moving"]
-    if totals["true_positions"]:
-        for name, metric in (EPE_METRICS | {"reference": "end_point_error_reference"}).items():
-            metrics[f"true_{metric}"] = totals[f"true_{name}"] / totals["true_positions"]
     # A CI needs at least two videos.
     if len(scores.ids) > 1:
         _, metrics["end_point_error_interval_low"], metrics["end_point_error_interval_high"] = mean_error(

@@ -64,8 +64,7 @@ class Sums(NamedTuple):
 
     ``raw`` decodes the output as (magnitude · cos θ, magnitude · sin θ), and ``unit`` first normalizes (sin θ, cos θ)
     to unit length. ``zeros`` is the zero-flow baseline, and ``mean`` an oracle that predicts the clip's mean flow
-    everywhere. ``true_…`` errors are measured against the ground-truth flow of synthetic videos; ``true_reference`` is
-    the error of the reference flow itself.
+    everywhere.
     """
 
     positions: float
@@ -78,11 +77,6 @@ class Sums(NamedTuple):
     moving_raw: float
     moving_unit: float
     moving_zeros: float
-    true_positions: float
-    true_raw: float
-    true_unit: float
-    true_zeros: float
-    true_reference: float
 
 
 def _samples_digest(samples: Mapping[str, FlowSample]) -> str:

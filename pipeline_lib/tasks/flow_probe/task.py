@@ -4,24 +4,17 @@ Error sums are stored instead of flow fields. They run over the positions of the
 frames. The reference is the precomputed flow (TV-L1 in D3D, its "pseudo ground truth"), average-pooled to that grid.
 """
 
-import re
 from collections.abc import Sequence
 from typing import NamedTuple
 
-import cv2
 import numpy as np
 import torch
 from torch import Tensor, nn
 
 from pipeline_lib.artifacts.provenance import Record
-from pipeline_lib.config.data import SyntheticConfig
-from pipeline_lib.loading.dataset import Batch
-from pipeline_lib.loading.eval_clips import ClipId, ProtocolClips
 from pipeline_lib.loading.index import ClipIndex
-from pipeline_lib.loading.jpeg import cut
-from pipeline_lib.loading.sampling import DEFAULT_FPS, PADDING, ClipRequest
+from pipeline_lib.loading.sampling import DEFAULT_FPS
 from pipeline_lib.models.base import VideoNetwork
-from pipeline_lib.synthetic.videos import displacement, sample_scene
 from pipeline_lib.tasks.base import Forward, Task, VideoOutputs
 from pipeline_lib.tasks.files import PartialPredictions
 from pipeline_lib.tasks.flow_probe.head import (
@@ -39,14 +32,13 @@ MOVING = 0.5
 """Reference flow magnitude above which a position counts as moving, in pixels of the stored frames."""
 
 
-def error_sums(polar_B3THW: Tensor, reference_B2THW: Tensor, scale_B2: Tensor, true_B2THW: Tensor | None) -> Tensor:
+def error_sums(polar_B3THW: Tensor, reference_B2THW: Tensor, scale_B2: Tensor) -> Tensor:
     """Compute the error sums of each clip.
 
     Args:
         polar_B3THW: predicted (magnitude, sin θ, cos θ) on the decoder's grid, in clip pixels.
         reference_B2THW: (u, v) on the clip's grid, in clip pixels.
         scale_B2: clip pixels per stored-frame pixel, along x and y.
-        true_B2THW: ground-truth (u, v) on the clip's grid, in pixels of the stored frames. NaN where unknown.
 
     Returns:
         float64 (B, num_sums), in the order of ``Sums``.
@@ -74,80 +66,7 @@ def error_sums(polar_B3THW: Tensor, reference_B2THW: Tensor, scale_B2: Tensor, t
         terms[name] = error
         terms[f"moving_{name}"] = error * is_moving
 
-    if true_B2THW is not None:
-        true = pool_like(true_B2THW, polar)
-        terms["true_positions"] = is_known = true.isfinite().all(dim=1)
-        for name, estimate in {"raw": raw, "unit": unit, "zeros": torch.zeros_like(flow), "reference": flow}.items():
-            terms[f"true_{name}"] = torch.where(is_known, flow_length(true - estimate), 0.0)
-
-    zeros = torch.zeros_like(is_moving)
-    return torch.stack([terms.get(name, zeros).double().sum(dim=(1, 2, 3)) for name in Sums._fields], dim=1)
-
-
-TRUE_FLOW = "true_flow"
-_ID = re.compile(r"(?P<subset>train|validation)_(?P<number>\d+)$")
-
-
-def stored_flow(synthetic: SyntheticConfig, id: str, num_frames: int, height: int, width: int) -> np.ndarray | None:
-    """Compute the ground-truth forward flow of a synthetic video at its stored resolution.
-
-    The last frame repeats the previous flow, as in motion shards. Flow is defined everywhere, including at points that
-    become occluded or leave the frame.
-
-    Args:
-        synthetic: The settings that the dataset was rendered with.
-        id: The video's id, which names its subset and index.
-        num_frames: Number of stored frames.
-        height: Their height, in pixels.
-        width: Their width.
-
-    Returns:
-        float32 (num_frames, height, width, 2) in pixels of the stored frames, or None if ``id`` is not a synthetic
-            video or the frames were stored at a different frame rate.
-    """
-    match = _ID.search(id)
-    if match is None or num_frames != synthetic.num_frames or synthetic.family == "dead_leaves":
-        return None
-    scene = sample_scene(synthetic, match["subset"], int(match["number"]))
-    fields = np.stack([displacement(scene, frame) for frame in range(num_frames - 1)]).astype(np.float32)
-    scale = np.array([width / scene.width, height / scene.height], np.float32)
-    if (height, width) != (scene.height, scene.width):
-        fields = np.stack([cv2.resize(field, (width, height), interpolation=cv2.INTER_AREA) for field in fields])
-    flow: np.ndarray = np.concatenate([fields, fields[-1:]]) * scale
-    return flow
-
-
-class FlowClips(ProtocolClips):
-    """``ProtocolClips`` that add ``true_flow`` to synthetic videos.
-
-    It is float32 (B, 2, T, H, W) in stored-frame pixels, and NaN if unknown.
-    """
-
-    _flow: tuple[int, np.ndarray | None] = (-1, None)
-
-    def __getitems__(self, keys: Sequence[ClipId]) -> Batch:
-        """Load a batch."""
-        batch = super().__getitems__(keys)
-        if self.index.synthetic is not None:
-            clips = [self._true(self.index.synthetic, self.of(row)[clip]) for row, clip in keys]
-            batch[TRUE_FLOW] = torch.from_numpy(np.stack(clips)).movedim(4, 1)
-        return batch
-
-    def _true(self, synthetic: SyntheticConfig, request: ClipRequest) -> np.ndarray:
-        """Return the ground-truth flow of one clip, (T, H, W, 2)."""
-        row = request.video
-        # Clips of a video are consecutive, so cache one video.
-        if self._flow[0] != row:
-            video = self.index.video(row)
-            video_flow = stored_flow(synthetic, video.id, video.num_frames, video.height, video.width)
-            self._flow = row, video_flow
-        flow = self._flow[1]
-        out = np.full((request.num_frames, *request.size, 2), np.nan, np.float32)
-        if flow is not None:
-            indices = request.indices(len(flow))
-            for t, index in enumerate(indices[::-1] if request.reverse else indices):
-                out[t] = 0.0 if index == PADDING else cut(flow[index], request)
-        return out
+    return torch.stack([terms[name].double().sum(dim=(1, 2, 3)) for name in Sums._fields], dim=1)
 
 
 NUM_SAMPLES = 3
@@ -188,7 +107,6 @@ class FlowTask(Task):
     """``Task`` for flow prediction."""
 
     name = "flow"
-    clips = FlowClips
     val_metric = "endpoint_error"
 
     def forward(self, network: nn.Module, modality: str) -> Forward:
@@ -201,7 +119,7 @@ class FlowTask(Task):
             features = network.forward_features(batch[modality], [head.endpoint])[head.endpoint]
             polar = scale_magnitude(head(features).float(), head.pixels)
             reference = batch["flow"] * head.bound
-            sums = error_sums(polar, reference, batch["flow_scale"], batch.get(TRUE_FLOW)).cpu().numpy()
+            sums = error_sums(polar, reference, batch["flow_scale"]).cpu().numpy()
             return [
                 ClipErrors(sums[clip], flow_sample(polar, reference, batch, clip) if row < NUM_SAMPLES else None)
                 for clip, row in enumerate(batch["videos"].tolist())

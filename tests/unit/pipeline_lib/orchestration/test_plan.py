@@ -62,14 +62,6 @@ def test_changing_the_device_does_not_rerun_device_independent_jobs(planned: Any
     assert first.proposals(*path_parts, "persons") != second.proposals(*path_parts, "persons")
 
 
-def test_only_next_frame_flow_is_compared_with_synthetic_ground_truth(planned: Any) -> None:
-    name = "d3d_flow_probe_3a_demo"
-    assert planned().replicate(name, 1, 0).evaluation("one_clip").synthetic is not None
-    of_all_videos = {"motions": {"raft_back5": {"training_videos_only": False}}}
-    changed = planned({"experiments": {name: {"motion": "raft_back5"}}} | of_all_videos)
-    assert changed.replicate(name, 1, 0).evaluation("one_clip").synthetic is None
-
-
 def test_a_trial_run_does_not_replace_the_full_training_run(planned: Any) -> None:
     full, trial = (planned(changes).replicate("d3d_demo", 1, 0) for changes in ({}, {"debug_scale": 0.1}))
     assert full.training.identity != trial.training.identity

@@ -1,10 +1,8 @@
-"""Test the error metrics of predicted flow, their files, and the ground-truth flow of synthetic videos."""
+"""Test the error metrics of predicted flow, their files and their plot."""
 
-import math
 from dataclasses import replace
 from pathlib import Path
 
-import cv2
 import h5py
 import numpy as np
 import pytest
@@ -12,27 +10,21 @@ import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from matplotlib.axes import Axes
-from synthetic_flow import true_flow
 
 from pipeline_lib.artifacts.checksums import CorruptFileError
 from pipeline_lib.artifacts.layout import Layout
-from pipeline_lib.config.data import SyntheticConfig
 from pipeline_lib.config.job_specs import ReportedExperiment, ReportSpec
 from pipeline_lib.config.objectives import FlowRegression
-from pipeline_lib.loading.sampling import ClipRequest
 from pipeline_lib.report.collect import Report
 from pipeline_lib.report.plots.flow_probe import draw_errors
 from pipeline_lib.report.results import EvaluatedReplicate, Result, SplitReplicates
 from pipeline_lib.report.tasks.flow import PRESENTATION
-from pipeline_lib.synthetic.videos import sample_scene
 from pipeline_lib.tasks.files import PartialPredictions
 from pipeline_lib.tasks.flow_probe.head import flow_to_polar
 from pipeline_lib.tasks.flow_probe.metrics import compute_metrics
 from pipeline_lib.tasks.flow_probe.scores import FlowSample, FlowScores, Sums, check, finish_errors
-from pipeline_lib.tasks.flow_probe.task import MOVING, error_sums, stored_flow
+from pipeline_lib.tasks.flow_probe.task import error_sums
 from pipeline_lib.utils.errors import UserError
-
-SYNTHETIC = SyntheticConfig(family="motions", num_train=8, num_validation=8, num_frames=5, short_side=64, seed=3)
 
 
 def test_error_sums_for_two_positions_by_hand() -> None:
@@ -40,17 +32,14 @@ def test_error_sums_for_two_positions_by_hand() -> None:
     reference = torch.zeros(1, 2, 1, 1, 2)
     reference[0, :, 0, 0, 0] = torch.tensor([3.0, 4.0])
     polar = torch.tensor([[5.0, 0.4, 0.3], [2.0, 0.0, 0.5]]).T.reshape(1, 3, 1, 1, 2)
-    true = torch.full_like(reference, math.nan)
-    true[0, :, 0, 0, 0] = torch.tensor([3.0, 3.0])
-    actual = Sums(*error_sums(polar, reference, torch.ones(1, 2), true)[0].tolist())
-    assert (actual.positions, actual.moving, actual.true_positions) == (2, 1, 1)
+    actual = Sums(*error_sums(polar, reference, torch.ones(1, 2))[0].tolist())
+    assert (actual.positions, actual.moving) == (2, 1)
     # Raw: 5 · (0.3, 0.4) = (1.5, 2) and 2 · (0.5, 0) = (1, 0). With normalized directions: (3, 4) and (2, 0).
     assert actual.raw == pytest.approx(2.5 + 1.0)
     assert actual.unit == pytest.approx(0.0 + 2.0)
     assert (actual.zeros, actual.moving_zeros, actual.moving_raw) == pytest.approx((5.0, 5.0, 2.5))
     # The clip's mean flow is (1.5, 2), halfway between the two vectors.
     assert actual.mean == pytest.approx(2.5 + 2.5)
-    assert (actual.true_reference, actual.true_zeros) == pytest.approx((1.0, math.hypot(3, 3)))
     # The two terms are (5 − 5)² + 5 · (0.8 − 0.4)² + 5 · (0.6 − 0.3)² and 2², each divided by 3.
     assert actual.loss == pytest.approx((5 * 0.16 + 5 * 0.09 + 4.0) / 3)
 
@@ -60,27 +49,12 @@ def test_error_sums_for_two_positions_by_hand() -> None:
 def test_resizing_the_input_does_not_change_errors_in_stored_pixels(x: float, y: float, seed: int) -> None:
     random = torch.Generator().manual_seed(seed)
     flow, other = torch.randn(2, 2, 2, 2, 3, 4, generator=random, dtype=torch.float64) * 2
-    plain = error_sums(flow_to_polar(other), flow, torch.ones(2, 2), flow)
+    plain = error_sums(flow_to_polar(other), flow, torch.ones(2, 2))
     scale = torch.tensor([[x, y]] * 2, dtype=torch.float64)
     longer = scale.view(2, 2, 1, 1, 1)
-    resized = error_sums(flow_to_polar(other * longer), flow * longer, scale, flow)
+    resized = error_sums(flow_to_polar(other * longer), flow * longer, scale)
     kept = [index for index, name in enumerate(Sums._fields) if name != "loss"]
     torch.testing.assert_close(plain[:, kept], resized[:, kept], rtol=1e-6, atol=1e-6)
-
-
-def test_ground_truth_flow_is_scaled_to_the_stored_frames() -> None:
-    for number in range(8):
-        scene = sample_scene(SYNTHETIC, "validation", number)
-        drawn, _ = true_flow(scene)
-        height, width = scene.height // 2, scene.width // 2
-        actual = stored_flow(SYNTHETIC, f"validation/validation_{number:06d}", 5, height, width)
-        assert actual is not None and actual.shape == (5, height, width, 2)
-        halves = drawn.reshape(4, height, 2, width, 2, 2).mean(axis=(2, 4)) / 2
-        np.testing.assert_allclose(actual[:4], halves, atol=1e-4)
-        np.testing.assert_array_equal(actual[4], actual[3])
-        assert np.abs(actual).max() > MOVING
-    assert stored_flow(SYNTHETIC, "validation/validation_000001", 6, 64, 64) is None
-    assert stored_flow(SYNTHETIC, "my_video", 5, 64, 64) is None
 
 
 def sums_of(positions: int, **values: float) -> np.ndarray:
@@ -152,7 +126,6 @@ def test_metrics_and_differences_are_means_over_videos(tmp_path: Path) -> None:
     # Student's interval is 2 ± 4.303 / √3, and an error cannot be negative.
     assert actual["metrics"]["end_point_error_interval_low"] == 0
     assert actual["metrics"]["end_point_error_interval_high"] == pytest.approx(4.484, abs=1e-3)
-    assert not any(name.startswith("true_") for name in actual["metrics"])
     assert actual["metrics"]["moving_fraction"] == 0 and "moving_end_point_error" not in actual["metrics"]
     difference = PRESENTATION.difference(SplitReplicates([first], [second]), {})
     assert (difference.mean, difference.low, difference.high) == pytest.approx((-0.5, -0.5, -0.5))
@@ -163,16 +136,6 @@ def test_metrics_and_differences_are_means_over_videos(tmp_path: Path) -> None:
     other = write(tmp_path / "other.h5", {"a": 1.0}, manifest="n")
     with pytest.raises(UserError, match="manifests"):
         PRESENTATION.difference(SplitReplicates([first], [other]), {})
-
-
-def test_synthetic_ground_truth_is_cropped_like_the_frames() -> None:
-    from pipeline_lib.loading.jpeg import cut
-
-    flow = stored_flow(SYNTHETIC, "train_000002", 5, 64, 80)
-    assert flow is not None
-    request = ClipRequest(video=0, start=0, num_frames=5, crop=32, short_side=32)
-    expected = cv2.resize(flow[1], (40, 32), interpolation=cv2.INTER_AREA)[:, 4:36]
-    np.testing.assert_array_equal(cut(flow[1], request), expected)
 
 
 def probe(folder: Path, init_from: str, endpoint: str, errors: list[dict[str, float]]) -> Result:
