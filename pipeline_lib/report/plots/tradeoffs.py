@@ -1,6 +1,5 @@
 """Accuracy against MACs (Figure 4 of S3D-G and of R(2+1)D), clip length and clip count (R(2+1)D, Figure 5)."""
 
-import math
 import re
 from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
@@ -9,7 +8,6 @@ from matplotlib.axes import Axes
 
 from pipeline_lib.config.models import ModelConfig
 from pipeline_lib.report.collect import Report, primary_column
-from pipeline_lib.report.distillation import DistillationSummary
 from pipeline_lib.report.paper_tables.build import model_cost
 from pipeline_lib.report.plots import Plot
 from pipeline_lib.report.plotting import MIN_POINTS, RenderedPlot, add_legend, panel_figure, series_style, styled
@@ -168,48 +166,7 @@ def num_clips(report: Report) -> list[RenderedPlot]:
     return _draw(by_number(report), "clips of a video", "Accuracy vs. number of clips", "log")
 
 
-@styled
-def inference_time(report: Report) -> list[RenderedPlot]:
-    """Plot the accuracy of a distillation's models, with its 95% CI, against their time per video."""
-    summary = DistillationSummary.of(report)
-    rows = [row for row in summary.rows.values() if math.isfinite(row.milliseconds)] if summary else []
-    if summary is None or not rows:
-        return []
-
-    # Several models have the same network, and their bars would hide each other.
-    min_gap = 0.015 * max(row.milliseconds for row in rows)
-    positions: dict[str, float] = {}
-    for row in sorted(rows, key=lambda row: row.milliseconds):
-        positions[row.name] = max(row.milliseconds, max(positions.values(), default=-math.inf) + min_gap)
-
-    column = summary.column
-    figure = panel_figure((9.0, 3.4))
-    (axes,) = figure.axes
-    for index, row in enumerate(rows):
-        score = row.result.mean(column.name)
-        margins = [[column.factor * abs(end - score)] for end in row.result.interval(column.name)]
-        axes.errorbar(
-            positions[row.name],
-            column.factor * score,
-            margins or None,
-            label=f"{row.name} (needs flow)" if row.needs_flow else row.name,
-            fillstyle="none" if row.needs_flow else "full",
-            linestyle="none",
-            markersize=8,
-            elinewidth=1,
-            capsize=3,
-            **series_style(index),
-        )
-    axes.set_xlim(left=0)
-    axes.set_xlabel(f"Time per {report.unit} on {summary.timings['device']}, ms")
-    axes.set_ylabel(f"{summary.metric}, %")
-    axes.legend(loc="center left", bbox_to_anchor=(1, 0.5))
-    caption = "The bars are 95% CIs. Models with nearly the same time are drawn side by side."
-    return [RenderedPlot(figure, f"Accuracy vs. time per {report.unit}", caption)]
-
-
 PLOTS = (
-    Plot("inference-time", "summary", "a finished target `distill_NAME`", inference_time),
     Plot("cost", "results", "three different networks with the same clip length and protocol", draw_cost),
     Plot("clip-length", "results", "a network that was trained and evaluated with three clip lengths", clip_length),
     Plot("num-clips", "results", "an experiment with three `protocols` that differ only in `num_clips`", num_clips),

@@ -15,7 +15,6 @@ from pipeline_lib.metrics.classification import evaluate_predictions
 from pipeline_lib.orchestration.plan import load_plan
 from pipeline_lib.report.collect import DatasetSummary, Report
 from pipeline_lib.report.distillation import DistillationSummary
-from pipeline_lib.report.plots.tradeoffs import inference_time
 from pipeline_lib.report.results import EvaluatedReplicate, Result
 from pipeline_lib.report.terminal import _wrap_command
 from pipeline_lib.tasks.classification.metrics import compute_metrics
@@ -143,11 +142,8 @@ def test_an_ensemble_pays_for_all_its_networks_and_decodes_the_video_once(summar
     summary = summarize(teacher=80, two_stream=85, control=60)
     expected = {"student": 550, "baseline": 500, "two_phase": 60, "teacher": 2100, "two_stream": 2500}
     assert {name: summary.rows[name].milliseconds for name in expected} == pytest.approx(expected)
-
-    # The control has not been timed, so it has no point.
-    (plot,) = inference_time(summary.report)
-    points = [bars.lines[0].get_xydata()[0] for bars in plot.figure.axes[0].containers]
-    np.testing.assert_allclose(points, list(zip(expected.values(), [90, 60, 70, 80, 85], strict=True)))
+    # The control has not been timed.
+    assert np.isnan(summary.rows["control"].milliseconds)
 
 
 @pytest.mark.parametrize("num_splits", [1, 3])
