@@ -9,7 +9,6 @@ from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
 from operator import attrgetter
 from pathlib import Path
-from typing import Any
 
 from markupsafe import Markup
 from PIL import Image
@@ -18,7 +17,6 @@ from pipeline_lib import __version__
 from pipeline_lib.artifacts.provenance import (
     Record,
     artifact_digest,
-    code_label,
     distribution_versions,
     read_record,
     with_placeholder,
@@ -202,29 +200,6 @@ def shown_artifacts(report: Report) -> list[Path]:
     return list(dict.fromkeys(paths))
 
 
-def _provenance(report: Report) -> tuple[list[tuple[str, str, str]], list[dict[str, Any]]]:
-    """Collect the package versions and the provenance of the artifacts."""
-    versions: dict[tuple[str, str], set[str]] = defaultdict(set)
-    rows = []
-    for path in shown_artifacts(report):
-        provenance = read_record(path) or {}
-        if "digest" not in provenance or report.layout.provenance_file(path) is not None:
-            continue
-        stage = provenance.get("stage", "unknown")
-        for name, version in {**provenance.get("versions", {}), "python": provenance.get("python")}.items():
-            if version:
-                versions[name, str(version)].add(stage)
-        rows.append(
-            {
-                "name": report.layout.key(path) or path.name,
-                "digest": provenance["digest"],
-                "code": code_label(provenance),
-                "inputs": sorted(provenance.get("inputs", {}).items()),
-            }
-        )
-    return [(*key, ", ".join(sorted(stages))) for key, stages in sorted(versions.items())], rows
-
-
 @without_program_path()
 def page(
     report: Report,
@@ -240,7 +215,6 @@ def page(
         record: The provenance record to embed.
         mistakes: Examples of misclassified videos.
     """
-    versions, provenance = _provenance(report)
     tables = result_tables(report)
     inputs = training_inputs(report)
     summary = DistillationSummary.of(report)
@@ -266,8 +240,6 @@ def page(
         mistakes=mistakes,
         wheel=image_url(Image.fromarray(wheel_legend()), "png"),
         findings_html=findings_html,
-        versions=versions,
-        origins=provenance,
         specifications=[
             (name, json.dumps(metadata.get("specification", {}), indent=2, sort_keys=True, ensure_ascii=False))
             for name, metadata in report.trainings.items()

@@ -115,6 +115,7 @@ def test_the_page_embeds_its_provenance_record(
     # The provenance chain can also start from the page.
     link = chain_of(output)
     assert {one.name.partition("/")[0] for one in link.inputs} >= {"evaluations", "experiments", "manifests", "motion"}
+    assert "ffmpeg" in "\n".join(link.lines())
     assert link.problems() == []
 
 
@@ -152,7 +153,6 @@ def test_the_page_matches_the_score_files(tree: Layout) -> None:
     assert "absent" in text
     assert "1 frame" in text
     assert manifest_hash(baseline.record)[:12] in text
-    assert "ffmpeg" in text
     assert "A tiny run." in text
     for name in CLASSES:
         assert name in text
@@ -478,7 +478,8 @@ def test_pretraining_shows_its_retrieval_results_and_knn_monitor(tree: Layout, t
     checker.feed(content)
     assert checker.open == []
     assert "50.0 75.0 100.0 62.5 8 9" in text_of(content)
-    assert "training clips, k-NN" in content and "7.7.7" in content
+    assert "training clips, k-NN" in content
+    assert layout.retrieval("baseline", "1", "0", "two_clips") in collect(alone, layout.root).inputs
     layout.retrieval("baseline", "1", "0", "two_clips").unlink()
     with pytest.raises(UserError, match=r"retrieval\.json"):
         collect(alone, layout.root)
