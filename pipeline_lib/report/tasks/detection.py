@@ -209,23 +209,9 @@ class DetectionPresentation(Presentation):
         return [ClassDifference(*row) for row in zip(names, counts, first_aps, second_aps, strict=True) if row[1]]
 
     def sections(self, results: Sequence[Result]) -> list[ReportSection]:
-        """Render the best and worst keyframes, and the false positives on empty ones."""
-        empties = {
-            result.name: result.replicates[0].metrics["empty_keyframes"]
-            for result in results
-            if _predicts_boxes(result)
-        }
+        """Render the best and worst keyframes."""
         template = load_template(__package__, DATA_FILES)
-        return [
-            ReportSection("keyframes", "Keyframes", template.render(galleries=_galleries(results), empties=empties))
-        ]
-
-
-def _predicts_boxes(result: Result) -> bool:
-    """Return whether boxes are predicted rather than annotated, so that they can occur on empty keyframes."""
-    protocol = result.replicates[0].metrics["provenance"]["parameters"]["protocol"]
-    objective = result.experiment.objective
-    return protocol["proposals"] is not None or (objective is not None and objective.proposes_boxes)
+        return [ReportSection("keyframes", "Keyframes", template.render(galleries=_galleries(results)))]
 
 
 def _galleries(results: Sequence[Result]) -> dict[str, list[dict[str, Any]]]:

@@ -257,19 +257,3 @@ def covered_fraction(people: Boxes, boxes: Boxes, status: npt.NDArray[np.str_]) 
     person, box = pairs(people.keyframe, boxes.keyframe, len(status))
     covered = overlap(people.corners[person], boxes.corners[box]) >= MIN_IOU
     return len(np.unique(person[covered])) / max(1, len(people))
-
-
-def false_positives_on_empty(people: Boxes, detections: Boxes, status: npt.NDArray[np.str_]) -> tuple[int, int]:
-    """Count the confident detections on keyframes without people, which barely affect mAP.
-
-    Args:
-        people: The ground-truth boxes.
-        detections: The predicted boxes. Those with a score ≥ 0.5 count.
-        status: (num_keyframes,) status of each keyframe. Excluded ones are ignored.
-
-    Returns:
-        The number of such detections, and the number of keyframes without people.
-    """
-    empty = status != EXCLUDED
-    empty[people.keyframe] = False
-    return int((empty[detections.keyframe] & (detections.score >= 0.5)).sum()), int(empty.sum())

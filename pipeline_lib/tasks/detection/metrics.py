@@ -18,7 +18,6 @@ from pipeline_lib.tasks.detection.average_precision import (
     VARIANTS,
     MatchedDetections,
     covered_fraction,
-    false_positives_on_empty,
     match_detections,
     mean_average_precision,
 )
@@ -114,7 +113,6 @@ def compute_metrics(predictions: Path) -> dict[str, Any]:
     evaluation = DetectionMetrics(predictions)
     file = evaluation.file
     matches = evaluation.match(evaluation.evaluator)
-    false_positives, num_empty = false_positives_on_empty(evaluation.people, evaluation.detections, evaluation.statuses)
     num_true = np.bincount(evaluation.truth.label, minlength=len(evaluation.names))
     # The fraction of people who perform an action is its chance-level AP on ground-truth boxes.
     priors = num_true / max(1, len(evaluation.people))
@@ -144,7 +142,6 @@ def compute_metrics(predictions: Path) -> dict[str, Any]:
         "evaluator": evaluation.evaluator,
         "evaluators": evaluators,
         "video_maps": video_maps,
-        "empty_keyframes": {"keyframes": num_empty, "detections": false_positives},
         "per_class": [
             {
                 "class": name,

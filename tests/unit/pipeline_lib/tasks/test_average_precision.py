@@ -12,7 +12,6 @@ from scipy import special
 
 from pipeline_lib.tasks.detection.average_precision import (
     MatchedDetections,
-    false_positives_on_empty,
     match_detections,
     mean_average_precision,
 )
@@ -153,12 +152,6 @@ def test_the_interval_contains_the_mean_and_has_zero_width_for_identical_videos(
 
 def test_average_precision_is_undefined_without_ground_truth() -> None:
     assert math.isnan(mean(boxes(), boxes((0, B, 0, 0.5)), ("empty",), "pascal"))
-
-
-def test_false_positives_on_empty_keyframes_are_counted() -> None:
-    status = np.array([LABELED, "empty", "unnamed", "excluded"])
-    rows = [(keyframe, B, 0, score) for keyframe in range(4) for score in (0.4, 0.9)]
-    assert false_positives_on_empty(boxes(*HERE), boxes(*rows), status) == (2, 2)
 
 
 @pytest.mark.slow

@@ -54,7 +54,6 @@ def test_a_trained_detector_classifies_its_boxes(packed, spec):
     assert actual["metrics"]["frame_map"] > 0.9 > 2 * actual["metrics"]["class_fraction"]
     assert actual["metrics"]["proposal_recall"] == 1.0
     assert (actual["num_videos"], actual["num_clips"], actual["num_boxes"]) == (3, 12, 27)
-    assert actual["empty_keyframes"]["keyframes"] == 3
     some = run_evaluation(packed, spec, eval_classes=["red"], num_clips=1)
     assert [row["class"] for row in some["per_class"]] == ["red"] and some["num_clips"] == 3
     with pytest.raises(UserError, match="purple"):

@@ -87,7 +87,6 @@ def test_one_keyframe_per_video_gives_no_tubes(written: Path) -> None:
 def test_a_person_with_an_unevaluated_action_is_not_a_false_positive(tmp_path: Path) -> None:
     path = write_videos(tmp_path / "scores.h5", [np.tile(np.eye(2), (FRAMES, 1))], eval_classes=["run"])
     actual = compute_metrics(path)
-    assert actual["empty_keyframes"] == {"keyframes": 0, "detections": 0}
     assert actual["num_classes"] == 1 and actual["metrics"]["frame_map"] == 1.0
     # The first column is shown even with a single class.
     column = load_presentation("detection").columns[0]
@@ -194,15 +193,6 @@ def test_classes_are_shown_over_all_splits(tmp_path: Path) -> None:
     assert list(gains.index) == [f"run ({2 * FRAMES})", f"sit ({2 * FRAMES})"] and (gains > 0).all()
     table = PRESENTATION.class_scores(first)
     assert table.to_dict("list") == {"boxes": [2 * FRAMES] * 2, "chance": [50, 50], "score": [1, 1]}
-
-    def actions(**protocol: str) -> str:
-        metrics = first.replicates[0].metrics | {"empty_keyframes": {"keyframes": 7, "detections": 0}}
-        metrics["provenance"] = {"parameters": {"protocol": {"proposals": None, **protocol}}}
-        evaluated = Result(first.experiment, "p", [EvaluatedReplicate(1, 0, metrics, first.replicates[0].predictions)])
-        return str(DetectionPresentation().sections([evaluated])[0].html)
-
-    # With ground-truth boxes as proposals, empty keyframes are never evaluated.
-    assert "Where nobody is" in actions(proposals="persons") and "Where nobody is" not in actions()
 
 
 def test_detectors_are_compared_on_their_common_videos(tmp_path: Path) -> None:
