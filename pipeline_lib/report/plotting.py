@@ -6,11 +6,9 @@ backgrounds. The SVG has no dates or random ids, so the output is reproducible b
 
 import base64
 import io
-import logging
 import math
 import re
 import warnings
-from functools import cache
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -34,36 +32,21 @@ DPI = 150
 _PAD_INCHES = 0.05
 _MISSING_GLYPH = r"Glyph \d+ .*missing from|Matplotlib currently does not support"
 
-logger = logging.getLogger(__name__)
-
-
-@cache
-def _warn_about_font() -> None:
-    """Warn once per process, whereas Matplotlib warns about every character."""
-    logger.warning(
-        "warning: The font of the plots lacks some characters of your class names or labels. Reports and SVG files "
-        "show them in your browser's font, but PNG files show boxes."
-    )
-
 
 def _render(figure: Figure, file_format: str, **options: Any) -> bytes:
     """Render a figure as PNG or SVG without metadata such as the date. ``options`` are those of ``savefig``."""
     buffer = io.BytesIO()
     metadata = dict.fromkeys(("Date", "Creator", "Format", "Type") if file_format == "svg" else ("Software",))
-    with warnings.catch_warnings(record=True) as caught:
-        warnings.filterwarnings("always", _MISSING_GLYPH)
+    with warnings.catch_warnings():
+        # An SVG keeps its text, which the viewer shows in a font of its own.
+        if file_format == "svg":
+            warnings.filterwarnings("ignore", _MISSING_GLYPH)
         # The tight bounding box keeps long labels from being clipped.
         # Without a layout engine, it can be measured directly, which saves drawing the figure twice.
         box = "tight" if figure.get_layout_engine() else figure.get_tightbbox().padded(_PAD_INCHES)
         figure.savefig(
             buffer, format=file_format, metadata=metadata, bbox_inches=box, pad_inches=_PAD_INCHES, **options
         )
-
-    for warning in caught:
-        if re.match(_MISSING_GLYPH, str(warning.message)):
-            _warn_about_font()
-        else:
-            warnings.warn_explicit(warning.message, warning.category, warning.filename, warning.lineno)
     return buffer.getvalue()
 
 
