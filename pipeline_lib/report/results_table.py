@@ -1,11 +1,10 @@
 """Tables of a report's results, differences and compute cost, for the page and the terminal.
 
-Time and memory, from the sidecars, vary between replicates. The page must be reproducible, so only the terminal shows
-them.
+The measured times, from the sidecars, vary between replicates. The page must be reproducible, so only the terminal
+shows them.
 """
 
 import math
-from collections import Counter
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from datetime import timedelta
@@ -280,23 +279,23 @@ def differences_text(report: Report) -> str:
     return "\n".join(lines)
 
 
-COST_HEADER = ("experiment", "runs", "training", "teacher", "flow", "on", "cost", "memory", "validation", "evaluation")
+COST_HEADER = ("experiment", "runs", "training", "teacher", "flow", "on", "cost")
 
 
 def costs_text(report: Report) -> str:
     """Format the cost table for the terminal, or return "" if there are no sidecars."""
     rows = [cost_cells(report, experiment) for experiment in report.spec.experiments]
-    if not any("training" in row or "evaluation" in row for row in rows):
+    if not any("training" in row for row in rows):
         return ""
     cells = []
     for row in rows:
         cells.append([row.get(name, NONE) for name in COST_HEADER])
     table = text_table(COST_HEADER, cells, left=(0, COST_HEADER.index("on")))
     return (
-        f"Measured time and memory\n{table}\n"
+        f"Measured training time\n{table}\n"
         "`training` is the wall time of all phases of one run, and `cost` is the CPU or GPU time of all runs. The\n"
         "teacher's training and the optical flow come on top of both, and can be shared between experiments.\n"
-        "`validation` is its share of the training time. An ensemble costs the sum of its members."
+        "An ensemble costs the sum of its members."
     )
 
 
@@ -304,20 +303,9 @@ def cost_cells(report: Report, experiment: ReportedExperiment) -> dict[str, str]
     """Format an experiment's compute cost by ``COST_HEADER`` column, omitting what no sidecar provides.
 
     A model is charged for all of its phases, that is, for every training along its chain of ``init_from``.
-    ``cost`` is the hours that GPUs were held, or the CPU time. ``memory`` is rank 0's peak, on the GPU if it has one.
-    ``validation`` is its fraction of the training time, and ``evaluation`` the wall time of all evaluations.
+    ``cost`` is the hours that GPUs were held, or the CPU time.
     """
     cells = {"experiment": experiment.name}
-    predictions = [
-        replicate.predictions
-        for result in report.results
-        if result.name == experiment.name
-        for replicate in result.replicates
-    ]
-    evaluations = [sidecar for sidecar in map(read_sidecar, predictions) if "seconds" in sidecar]
-    if evaluations:
-        cells["evaluation"] = _duration(sum(map(_evaluation_seconds, evaluations)))
-
     layout = report.layout
     replicates = []
     for split, seed in product(experiment.splits, experiment.seeds):
@@ -347,7 +335,13 @@ def cost_cells(report: Report, experiment: ReportedExperiment) -> dict[str, str]
     flow_seconds = sum(read_sidecar(shard).get("seconds", 0) for shard in shards)
     if flow_seconds:
         cells["flow"] = _duration(flow_seconds)
-    return cells | _resource_cells(trainings)
+
+    if all(training["device"] != "cpu" for training in trainings):
+        gpu_seconds = sum(training["training_seconds"] * training["processes"] for training in trainings)
+        cells["cost"] = f"{gpu_seconds / 3600:.3g} GPU h"
+    elif all(training["device"] == "cpu" and "cpu_seconds" in training for training in trainings):
+        cells["cost"] = f"{sum(training['cpu_seconds'] for training in trainings) / 3600:.3g} core h"
+    return cells
 
 
 def _statistics(phase: Phase) -> dict[str, Any]:
@@ -377,37 +371,6 @@ def motion_shards(layout: Layout, phases: Iterable[Phase]) -> set[Path]:
             for shard in shard_names(spec["num_shards"]):
                 shards.add(layout.motion(owner, spec["frame_format"], spec["motion"], shard))
     return set(filter(Path.exists, shards))
-
-
-def _resource_cells(trainings: Sequence[dict[str, Any]]) -> dict[str, str]:
-    """Format the ``cost``, ``memory`` and ``validation`` columns from the statistics of trainings."""
-    cells = {}
-    if all(training["device"] != "cpu" for training in trainings):
-        cells["cost"] = (
-            f"{sum(training['training_seconds'] * training['processes'] for training in trainings) / 3600:.3g} GPU h"
-        )
-    elif all(training["device"] == "cpu" and "cpu_seconds" in training for training in trainings):
-        cells["cost"] = f"{sum(training['cpu_seconds'] for training in trainings) / 3600:.3g} core h"
-
-    memory = [training["peak_gigabytes"] for training in trainings if "peak_gigabytes" in training]
-    if memory:
-        cells["memory"] = f"{max(memory):.1f} GiB"
-
-    phases: Counter[str] = Counter()
-    for training in trainings:
-        phases.update(training.get("seconds"))
-    if phases.total():
-        cells["validation"] = f"{100 * phases['validation'] / phases.total():.1f} %"
-    return cells
-
-
-def _evaluation_seconds(sidecar: dict[str, Any]) -> float:
-    """Return an evaluation's wall time, extrapolated from the last job if it was resumed."""
-    seconds = float(sidecar["seconds"])
-    stats = sidecar.get("figures", {})
-    videos = stats.get("videos", 0)
-    resumed = stats.get("resumed_videos", 0)
-    return seconds * videos / (videos - resumed) if resumed < videos else seconds
 
 
 def _duration(seconds: float) -> str:

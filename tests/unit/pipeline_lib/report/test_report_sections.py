@@ -15,7 +15,6 @@ from report_tree import SPECIFICATION, copy_folder, text_of
 from pipeline_lib.artifacts.checksums import CorruptFileError, write_checked_json
 from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.artifacts.provenance import read_record
-from pipeline_lib.artifacts.stage import sidecar_path
 from pipeline_lib.config.experiments import EvalConfig
 from pipeline_lib.config.training import SamplingConfig
 from pipeline_lib.loading.dataset import ClipReader
@@ -100,19 +99,13 @@ def test_costs_are_stored_outside_the_page(tree: Layout, tmp_path: Path) -> None
 
     def write_sidecars(seconds: float) -> None:
         for seed in (0, 1):
-            stats = {
-                "seconds": {"forward": 3.0, "validation": 1.0}, "training_seconds": seconds * (1 + seed),
-                "device": "cuda:0", "processes": 2, "peak_gigabytes": 3.5 + seed,
-            }  # fmt: skip
+            stats = {"training_seconds": seconds * (1 + seed), "device": "cuda:0", "processes": 2}
             sidecar = {"gpu": "NVIDIA H100", "seconds": 1.0, "figures": stats}
             weights = layout.weights("baseline", "1", str(seed))
             write_checked_json(weights.with_name("weights.safetensors.run.json"), sidecar)
         stats = {"device": "cpu", "processes": 2, "cpu_seconds": 72.0}
         weights = layout.weights("d3d", "1", "0")
         write_checked_json(weights.with_name("weights.safetensors.run.json"), {"seconds": 90, "figures": stats})
-        # A killed job had evaluated three quarters of the videos.
-        stats = {"videos": 8, "resumed_videos": 6}
-        write_checked_json(sidecar_path(layout.scores("d3d", "1", "0", "two_clips")), {"seconds": 5, "figures": stats})
 
     write_sidecars(60.0)
     write_report(SPECIFICATION, layout.root, output)
@@ -120,11 +113,11 @@ def test_costs_are_stored_outside_the_page(tree: Layout, tmp_path: Path) -> None
     teacher, baseline, student, ensemble = (cost_cells(report, entry) for entry in SPECIFICATION.experiments)
     # Two replicates of 60 and 120 seconds on two GPUs take 360 GPU-seconds.
     expected = {"runs": "2", "training": "0:01:30", "on": "2 × NVIDIA H100", "cost": "0.1 GPU h"}
-    assert baseline.items() >= (expected | {"memory": "4.5 GiB", "validation": "25.0 %"}).items()
+    assert baseline.items() >= expected.items()
     expected = {"runs": "1", "training": "0:01:30", "on": "2 CPU threads", "cost": "0.02 core h"}
-    assert student.items() >= (expected | {"evaluation": "0:00:20"}).items()
-    assert teacher["runs"] == "0 of 1" and teacher.keys() == {"experiment", "runs", "evaluation"}
-    assert ensemble.keys() == {"experiment", "evaluation"}
+    assert student.items() >= expected.items()
+    assert teacher["runs"] == "0 of 1" and teacher.keys() == {"experiment", "runs"}
+    assert ensemble.keys() == {"experiment"}
     first = output.read_bytes()
     assert "H100" not in first.decode()
     assert "0.1 GPU h" in costs_text(collect(SPECIFICATION, layout.root))
