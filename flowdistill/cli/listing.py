@@ -166,33 +166,23 @@ def models(
     names: Annotated[list[str] | None, Argument(help="Models to show.", show_default="all")] = None,
     as_json: common.AsJson = False,
 ) -> None:
-    """List models with their parameter counts and MACs, next to the published values."""
+    """List models with their parameter counts and MACs."""
     from pipeline_lib.config import model_registry
-    from pipeline_lib.report.paper_tables.complexity import describe, rows
+    from pipeline_lib.report.paper_tables.complexity import describe
 
     for name in names or ():
         model_registry.resolve(name)
-    entries = [describe(row) for row in rows() if not names or row.name in names]
+    entries = []
+    for name, entry in model_registry.NETWORKS.items():
+        # The size of `hub` depends on a download.
+        if (not names or name in names) and entry.module != model_registry.BACKBONE:
+            entries.append(describe(name))
     if as_json:
         common.print_json(entries)
         return
-    columns = ("model", "input", "parameters", "GMACs", "published", "ours − published", "source")
-    _print_table(columns, [_model_row(entry) for entry in entries])
-    print("\n* Weight tensors only, as in the source. GMACs are per clip, from torch.utils.flop_counter.")
-
-
-def _model_row(entry: dict[str, Any]) -> tuple[str, ...]:
-    units = {"parameters": "", "parameters_m": " M", "gmacs": " GMACs"}
-    options = ", ".join(f"{key}={value}" for key, value in entry["options"].items())
-    return (
-        entry["name"] + (f" ({options})" if options else ""),
-        entry["input"],
-        f"{entry['parameters']:,}" + ("*" if entry["counting"] == "weights" else ""),
-        f"{entry['gmacs']:.3f}",
-        ", ".join(f"{value:,}{units[key]}" for key, value in entry["paper"].items()),
-        ", ".join(f"{value:+,}{units[key]}" for key, value in entry["difference"].items()),
-        "; ".join(filter(None, (entry["source"], entry["note"]))),
-    )
+    rows = [(entry["name"], entry["input"], f"{entry['parameters']:,}", f"{entry['gmacs']:.3f}") for entry in entries]
+    _print_table(("model", "input", "parameters", "GMACs"), rows)
+    print("\nGMACs are per clip, from torch.utils.flop_counter. `flowdistill list tables NAME` shows a paper's counts.")
 
 
 @app.command()

@@ -1,6 +1,7 @@
 """Test parameter and MAC counts against the papers and torchvision."""
 
 import json
+from pathlib import Path
 
 import pytest
 
@@ -8,7 +9,8 @@ from flowdistill.__main__ import main
 from pipeline_lib.config.model_options import MViTOptions
 from pipeline_lib.config.model_registry import MVIT, NETWORKS, ModelEntry
 from pipeline_lib.models.inception3d import MIXED
-from pipeline_lib.report.paper_tables.complexity import count, describe, rows
+from pipeline_lib.orchestration.plan import load_plan
+from pipeline_lib.report.paper_tables.complexity import count, describe
 
 
 @pytest.mark.slow
@@ -32,15 +34,16 @@ def test_counts_match_torchvision() -> None:
 
 
 @pytest.mark.slow
-def test_counts_match_table_2_of_r2plus1d() -> None:
-    table = [row for row in rows() if row.source == "R(2+1)D, Table 2"]
-    assert len(table) == 12
-    for row in table:
-        actual = count(row.name, row.num_frames, row.side, counting=row.counting).parameters / 1e6
-        if row.name == "mc5_18":
-            assert actual == pytest.approx(row.paper["parameters_m"], abs=0.06)
+def test_counts_match_table_2_of_r2plus1d(repository: Path) -> None:
+    rows = load_plan(repository).configuration.tables["r2plus1d_table2"].rows
+    assert len(rows) == 12
+    for row in rows:
+        name = row.experiment.removesuffix("_8f_k400")
+        actual = count(name, 8, 112, counting="weights").parameters / 1e6
+        if name == "mc5_18":
+            assert actual == pytest.approx(row.reported["parameters"], abs=0.06)
         else:
-            assert round(actual, 1) == row.paper["parameters_m"], row.name
+            assert round(actual, 1) == row.reported["parameters"], name
 
 
 @pytest.mark.slow
@@ -69,19 +72,6 @@ def test_each_pair_of_r2plus1d_has_its_own_width(depth: int) -> None:
 
 
 @pytest.mark.slow
-def test_every_network_in_the_papers_tables_is_listed_with_its_reported_count() -> None:
-    actual = {(row.name, tuple(row.options)): row for row in rows() if row.source.startswith("S3D-G")}
-    assert {name for name, options in actual if not options} == {
-        *("i3d", "s3d_paper", "s3d_slim", "s3dg_paper", "s3dg_slim", "fast_s3d")
-    }
-    assert actual["s3dg_paper", ()].paper == {"parameters_m": 11.56, "gmacs": 71.38}
-    for (name, options), row in actual.items():
-        counted = count(row.name, row.num_frames, row.side, counting=row.counting, options=row.options)
-        agrees = abs(counted.gmacs - row.paper["gmacs"]) < 0.01
-        assert agrees == (name == "i3d" and bool(options)) != ("no variant" in row.note or "DeepMind" in row.note)
-
-
-@pytest.mark.slow
 def test_gating_never_makes_a_network_cheaper() -> None:
     """In Table 2, S3D-G has more parameters and MACs than S3D."""
     plain, gated = count("s3d_paper", 64, 224), count("s3dg_paper", 64, 224)
@@ -103,21 +93,16 @@ def test_gating_adds_negligible_cost() -> None:
 
 @pytest.mark.slow
 def test_the_table_is_printed(capsys: pytest.CaptureFixture[str]) -> None:
-    assert main(["list", "models", "--json", "torchvision/s3d", "fast_s3d"]) == 0
-    table = json.loads(capsys.readouterr().out)
-    first = table[0]
-    assert first["name"] == "torchvision/s3d"
-    assert first["parameters"] == 8_320_048
-    assert first["gmacs"] == pytest.approx(17.979, abs=0.001)
-    fast = next(entry for entry in table if entry["name"] == "fast_s3d")
-    assert fast["paper"] == {"gmacs": 43.47}
-    assert fast["difference"]["gmacs"] == pytest.approx(fast["gmacs"] - 43.47, abs=0.001)
-    assert main(["list", "models", "s3dg_slim"]) == 0
-    assert "no variant known to us" in capsys.readouterr().out
+    assert main(["list", "models", "--json", "torchvision/r3d_18", "hub"]) == 0
+    (entry,) = json.loads(capsys.readouterr().out)
+    assert (entry["name"], entry["parameters"]) == ("torchvision/r3d_18", 33_371_472)
+    assert entry["gmacs"] == pytest.approx(40.697, abs=0.001)
+    assert main(["list", "models", "torchvision/r3d_18"]) == 0
+    assert "33,371,472" in capsys.readouterr().out
     assert main(["list", "models", "nonsense"]) == 2
 
 
 def test_a_new_network_is_counted_at_its_required_clip_size(monkeypatch: pytest.MonkeyPatch) -> None:
     options = {"depths": [1, 1], "width": 8, "num_frames": 4, "side": 32}
     monkeypatch.setitem(NETWORKS, "new", ModelEntry(MVIT, MViTOptions, options))
-    assert describe(next(row for row in rows() if row.name == "new"))["input"] == "3×4×32×32"
+    assert describe("new")["input"] == "3×4×32×32"
