@@ -17,7 +17,7 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 from safetensors.numpy import load
 
-from pipeline_lib.artifacts.checksums import CorruptFileError, corruption_named
+from pipeline_lib.artifacts.checksums import corruption_named
 from pipeline_lib.artifacts.provenance import WEIGHTS_HINT, read_weights_file
 from pipeline_lib.artifacts.tables import column_names, read_table
 from pipeline_lib.report.collect import Report
@@ -208,30 +208,4 @@ def weights_figure(name: str, layers: Sequence[LayerWeights]) -> Figure:
     return figure
 
 
-def draw_temporal_weights(report: Report) -> list[RenderedPlot]:
-    """Plot a few layers of the two models in the report's first comparison, or else of its first model."""
-    compared = [result.name for pair in report.pairs[:1] for result in pair]
-    plots: list[RenderedPlot] = []
-    for name in dict.fromkeys([*compared, *(experiment.name for experiment in report.spec.experiments)]):
-        replicate = report.first_replicate(name)
-        if replicate is None or len(plots) == max(len(compared), 1):
-            continue
-        try:
-            layers = select_layers(read_layers(report.layout.start(replicate)), None)
-        except CorruptFileError:
-            raise
-        except UserError:
-            # The model has no temporal convolution.
-            continue
-        caption = (
-            f"Distribution of the convolution weights of {name} by temporal offset. Boxes span the 25th to 75th "
-            "percentile, whiskers the 2.5th to 97.5th."
-        )
-        plots.append(RenderedPlot(weights_figure(name, layers), "Weights by temporal offset", caption))
-    return plots
-
-
-PLOTS = (
-    Plot("tsne", "inside", "an experiment that names endpoints under `features`", draw_tsne),
-    Plot("temporal-weights", "inside", "a network with a convolution over time", draw_temporal_weights),
-)
+PLOTS = (Plot("tsne", "inside", "an experiment that names endpoints under `features`", draw_tsne),)

@@ -133,7 +133,7 @@ CASES = {
     "list experiments": Case("d3d_demo", prints="teacher_demo"),
     "list tables": Case("d3d_table2", prints="d3d_"),
     "list models": Case("r2d_18", prints="r2d_18"),
-    "list plots": Case("", prints="temporal-weights"),
+    "list plots": Case("", prints="class-accuracy"),
     "predict": Case("rgb {video} --clips 1 --crops 3 -o predict.json", TRAINED, "predict.json"),
     "features": Case("rgb {video} -o features --stride 4", TRAINED, "features/*.npy"),
     "train": Case(RUN, TRAINED, "{weights}"),
