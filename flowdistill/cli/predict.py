@@ -114,7 +114,7 @@ def predict(
         common.output_option(
             "Write the predictions to a .csv, .parquet or .json file. If the command is interrupted, run it again to "
             "resume. A stream is appended to a .csv file, and --boxes writes an .mp4 file. With --timeline, the option "
-            "can be repeated, and the formats are .csv, .vtt, .html and .mp4."
+            "can be repeated, and the formats are .csv, .vtt and .html."
         ),
     ] = None,
     profile: Profile = None,
@@ -325,25 +325,21 @@ def infer_shard(shard: str, log: Path, threads: Annotated[int, Option()]) -> Non
 
 
 def _timeline_writers(
-    outputs: Sequence[Path], probabilities: Path | None, videos: Sequence[str], classes: Sequence[str]
+    outputs: Sequence[Path], probabilities: Path | None, videos: Sequence[str]
 ) -> list[tuple[Path, "Writer | None"]]:
     """Validate the files to write, and pair each with its writer, or with None if its suffix selects the format."""
     from flowdistill.inference import timeline_files as files
-    from flowdistill.inference.captions import warn_of_unreadable
 
     writers: list[tuple[Path, Writer | None]] = [(path, None) for path in outputs]
     if probabilities:
         writers.append((probabilities, files.write_probabilities))
 
     for path, writer in writers:
-        common.check_output(path, (".csv",) if writer else files.SUFFIXES, inputs=map(Path, videos))
-        if path.suffix in (".vtt", ".mp4") and len(videos) > 1:
+        common.check_output(path, (".csv",) if writer else tuple(files.WRITERS), inputs=map(Path, videos))
+        if path.suffix == ".vtt" and len(videos) > 1:
             raise UserError(f"{path} can hold only one video, but several were given.")
     if len({path.resolve() for path, _ in writers}) < len(writers):
         raise UserError("--output and --probabilities must all be different files.")
-
-    if any(path.suffix == ".mp4" for path in outputs):
-        warn_of_unreadable(classes)
     return writers
 
 
@@ -381,7 +377,7 @@ def _write_timelines(
     if not videos:
         return 1
 
-    writers = _timeline_writers(outputs, probabilities, videos, predictor.classes)
+    writers = _timeline_writers(outputs, probabilities, videos)
 
     # Scored windows are cached until the outputs are written, so that an interrupted command can resume.
     cache = writers[0][0].with_name(f".{writers[0][0].name}.part") if writers else None

@@ -1,28 +1,20 @@
-"""Write timelines as tables, WebVTT subtitles, an HTML page, or a labeled video."""
+"""Write timelines as tables, WebVTT subtitles or an HTML page."""
 
 import csv
 import html
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import TextIO
 from urllib.parse import quote
 
-import numpy as np
 from markupsafe import Markup
-from PIL import Image, ImageDraw
 
-from flowdistill.frames.sliding_windows import VideoReader
-from flowdistill.inference.captions import caption_font
 from flowdistill.inference.events import Event
 from flowdistill.inference.timeline import Timeline
 from pipeline_lib.artifacts.atomic import atomic_path
-from pipeline_lib.config.data import FrameFormat
 from pipeline_lib.datasets.reserved_labels import BACKGROUND
-from pipeline_lib.motion.visualize import write_video
-from pipeline_lib.utils.cpu import cores
 from pipeline_lib.utils.platforms import relative_path
-from pipeline_lib.utils.storage import as_path
 from pipeline_lib.utils.text import load_template
 
 DATA_FILES = ("timeline.html.j2", "../../pipeline_lib/report/base.html.j2", "../../pipeline_lib/report/page.css")
@@ -135,38 +127,17 @@ def write_page(file: TextIO, timelines: Sequence[Timeline], folder: Path) -> Non
     file.write(load_template(__package__, DATA_FILES).render(timelines=entries, clock=clock, colors=_PALETTE))
 
 
-def _labeled_frames(timeline: Timeline) -> Iterator[np.ndarray]:
-    """Yield the frames of a video, at most 720p, with the active classes in a corner."""
-    names = np.array([*timeline.event_classes, "(unfamiliar)", "(missing)"])
-    columns = [timeline.active, timeline.unfamiliar, timeline.is_missing]
-
-    frames = VideoReader(as_path(timeline.video), cores()).frames(timeline.fps, FrameFormat(short_side=720))
-    for frame, is_shown in zip(frames, np.column_stack(columns), strict=False):
-        size = max(10, len(frame) // 16)
-        image = Image.fromarray(frame)
-        for line, name in enumerate(names[is_shown]):
-            corner = (size // 2, size // 2 + round(1.25 * size * line))
-            ImageDraw.Draw(image).text(
-                corner, name, "white", caption_font(name, size), stroke_width=2, stroke_fill="black"
-            )
-        yield np.asarray(image)
-
-
 Writer = Callable[[TextIO, Sequence[Timeline], Path], None]
 WRITERS: dict[str, Writer] = {".csv": write_events, ".vtt": write_subtitles, ".html": write_page}
-SUFFIXES = (*WRITERS, ".mp4")
 
 
 def write(path: Path, timelines: Sequence[Timeline], writer: Writer | None = None) -> None:
     """Write timelines to a file atomically.
 
     Args:
-        path: The output, which ends in one of ``SUFFIXES``.
-        timelines: One per video. A ``.vtt`` or ``.mp4`` holds only one video.
+        path: The output, which ends in a suffix of ``WRITERS``.
+        timelines: One per video. A ``.vtt`` holds only one video.
         writer: Formats them. By default, the suffix selects it.
     """
-    if path.suffix == ".mp4":
-        write_video(path, _labeled_frames(timelines[0]), timelines[0].fps)
-        return
     with atomic_path(path) as temporary, open(temporary, "w", encoding="utf-8", newline="") as file:
         (writer or WRITERS[path.suffix])(file, timelines, path.parent)

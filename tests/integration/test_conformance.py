@@ -225,7 +225,7 @@ def test_a_timeline_and_a_stream_classify_each_action_of_a_recording(model: Mode
     streamed = np.array([window.probabilities for window in windows])
     np.testing.assert_allclose(streamed, evaluated(model), atol=1e-3)
 
-    outputs = [f"--output=out{suffix}" for suffix in (".vtt", ".html", ".mp4")]
+    outputs = [f"--output=out{suffix}" for suffix in (".vtt", ".html")]
     events = model.table(video, "--timeline", "--every", SECONDS, *outputs, "--probabilities=p.csv")
     assert all(Path(option.partition("=")[2]).stat().st_size for option in outputs)
     assert "warning" not in events and all(events["unfamiliar"]) == (model.kind == "fit")

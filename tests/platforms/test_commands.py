@@ -198,7 +198,7 @@ def test_recordings_can_be_stored_on_two_drives(project: Path, other_drive: Path
     backbone = tiny_backbone("xclip", project / "my backbone")
     run("fit", "events.csv", "-o", "detector", "--backbone", backbone)
 
-    outputs = [f"--output=out/found.{suffix}" for suffix in ("csv", "vtt", "html", "mp4")]
+    outputs = [f"--output=out/found.{suffix}" for suffix in ("csv", "vtt", "html")]
     run("predict", "detector", other_drive / "*.mp4", "--timeline", *outputs)
     events = pd.read_csv("out/found.csv").query("label != 'background'")
     assert list(events["label"]) == [LABELS[label] for label, _, _ in EVENTS]

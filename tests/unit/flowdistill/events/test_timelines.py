@@ -9,7 +9,6 @@ from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
 
-import av
 import cv2
 import numpy as np
 import pandas as pd
@@ -61,11 +60,9 @@ def test_one_recording_is_split_by_time_and_only_annotated_time_is_scored(folder
 
 
 def test_predictions_use_playback_time_and_are_valid_labels(folder: Path) -> None:
-    outputs = "-o out/events.csv -o out/a.mp4 -o out/a.html -o out/a.vtt"
+    outputs = "-o out/events.csv -o out/a.html -o out/a.vtt"
     flowdistill(folder, "predict", "run", "late.mp4", "--timeline", *outputs.split())
     assert_finds_the_events(folder / "out/events.csv")
-    with av.open(folder / "out/a.mp4") as video:
-        assert video.streams.video[0].frames == 15 * 88
     flowdistill(folder, "fit", "out/events.csv", "-o", "again", "--backbone", "none", "--dry-run")
 
 

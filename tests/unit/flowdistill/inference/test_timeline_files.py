@@ -48,13 +48,6 @@ def test_ffmpeg_reads_the_subtitles(timeline: Timeline, tmp_path: Path) -> None:
     assert cues == [(b"a&lt;b (80%)", 1000, 1000), (b"rest (80%)", 2000, 400), (b"a&lt;b (80%)", 2400, 2000)]
 
 
-def test_exactly_the_frames_of_events_are_labeled(timeline: Timeline, tmp_path: Path) -> None:
-    write(tmp_path / "labeled.mp4", [timeline])
-    with av.open(tmp_path / "labeled.mp4") as container:
-        has_text = [np.ptp(frame.to_ndarray(format="gray")) > 100 for frame in container.decode(video=0)]
-    assert has_text == [15 <= frame < 66 for frame in range(90)]
-
-
 def test_the_page_shows_the_score_of_each_event_and_names_the_model(timeline: Timeline, tmp_path: Path) -> None:
     write(tmp_path / "a.html", [replace(timeline, threshold=0.1, model="d3d/<baseline>", window=0.64)])
     page = (tmp_path / "a.html").read_text("utf-8")
@@ -63,9 +56,7 @@ def test_the_page_shows_the_score_of_each_event_and_names_the_model(timeline: Ti
 
 
 @pytest.mark.parametrize("is_installed", [False, True])
-def test_captions_use_a_font_with_their_characters_or_get_a_warning(
-    timeline, is_installed, monkeypatch, caplog
-) -> None:
+def test_captions_use_a_font_with_their_characters_or_get_a_warning(is_installed, monkeypatch, caplog) -> None:
     # The default font lacks these letters, but the STIX font that comes with Matplotlib has them.
     names = ("\N{MATHEMATICAL FRAKTUR CAPITAL A}", "\N{MATHEMATICAL FRAKTUR CAPITAL B}")
     monkeypatch.setattr(captions, "_system_fonts", lambda: [font_manager.findfont("STIXGeneral")] * is_installed)
@@ -74,9 +65,3 @@ def test_captions_use_a_font_with_their_characters_or_get_a_warning(
 
     captions.warn_of_unreadable(["rest", *names])
     assert len(caplog.records) == (not is_installed) and "rest" not in caplog.text
-
-    path = Path(timeline.video).with_name("labeled.mp4")
-    write(path, [replace(timeline, classes=("background", *names))])
-    with av.open(path) as container:
-        frames = [frame.to_ndarray(format="gray").astype(int) for frame in container.decode(video=0)]
-    assert (np.abs(frames[20] - frames[33]).max() > 100) == is_installed
