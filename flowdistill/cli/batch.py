@@ -23,7 +23,6 @@ from flowdistill.inference.limits import WarningSummary
 from flowdistill.inference.prediction import Prediction
 from flowdistill.inference.stream_log import append_results
 from flowdistill.inference.video import without_secrets
-from flowdistill.runs.model_names import is_hub_model
 from pipeline_lib.artifacts.atomic import atomic_path, write_bytes
 from pipeline_lib.artifacts.checksums import digest
 from pipeline_lib.artifacts.job_status import JobStatus, publish, start_job
@@ -179,10 +178,6 @@ class Embed(BaseModel):
 
     def start(self, options: ModelOptions) -> Worker:
         """Load the model."""
-        if is_hub_model(self.model):
-            raise UserError(
-                f"{self.model} is a Hub backbone, which produces a sequence of features per video. Use -o FOLDER."
-            )
         predictor = options.load(self.model)
 
         def run(clip: Clip) -> BatchRecord:
@@ -214,14 +209,14 @@ class Extract(BaseModel):
         """Load the models, and check that the output folder has no features from different models or settings."""
         from flowdistill.inference.features import Extractor
 
-        models = [self.model if is_hub_model(self.model) else options.load(self.model)]
+        models = [options.load(self.model)]
         if self.flow is not None:
             flow_model = options.load(self.flow)
             if flow_model.adapter.clip_network("--flow").config.modality != "flow":
                 raise UserError(f"--flow {self.flow}: this model does not take optical flow.")
             models.append(flow_model)
         num_threads = options.cores or cpu.cores()
-        extractor = Extractor(models, self.stride, self.window, self.transpose, options.device, num_threads)
+        extractor = Extractor(models, self.stride, self.window, self.transpose, num_threads)
         extractor.claim(self.folder)
 
         def run(clip: Clip) -> BatchRecord:

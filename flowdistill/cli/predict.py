@@ -263,7 +263,7 @@ def _detect(
 
 
 def features(
-    model: Annotated[str, Argument(help="A model as `predict` names it, or a backbone on the Hugging Face Hub.")],
+    model: common.Model,
     videos: Annotated[list[str], Argument(help="Files, folders, globs, s3:// URLs or .txt lists.")],
     output: Annotated[
         Path,

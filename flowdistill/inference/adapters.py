@@ -8,7 +8,7 @@ import math
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import nullcontext
-from functools import cached_property, partial
+from functools import cached_property
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -103,19 +103,6 @@ class WindowedModel(NamedTuple):
     frame_format: FrameFormat
     embed: Callable[[JpegVideo, np.ndarray], Iterator[np.ndarray]]
     reads_file: bool = False
-
-
-def window_track(features: Callable[[JpegVideo], Tensor], frame_format: FrameFormat, span: float) -> WindowedModel:
-    """Wrap a function that maps a video to features (D,), so that it is applied to each window separately."""
-
-    def embed(video: JpegVideo, starts: np.ndarray) -> Iterator[np.ndarray]:
-        for start in starts:
-            first = int(np.clip(round(start * video.fps), 0, video.num_frames - 1))
-            end = int(np.clip(round((start + span) * video.fps), first + 1, video.num_frames))
-            jpegs = [video.jpeg(position) for position in range(first, end)]
-            yield features(JpegVideo.from_jpegs(jpegs, video.fps)).numpy()
-
-    return WindowedModel(span, frame_format, embed)
 
 
 class Adapter(ABC):
@@ -461,5 +448,12 @@ class ViewAdapter(Adapter):
 
     def track(self, path: Path, span: float) -> WindowedModel:
         """Wrap the model so that it yields the features of windows of ``span`` seconds in the video at ``path``."""
-        features = partial(self.features, protocol=self.protocol(), branch=None, layer=None)
-        return window_track(features, self.frame_format, span)
+
+        def embed(video: JpegVideo, starts: np.ndarray) -> Iterator[np.ndarray]:
+            for start in starts:
+                first = int(np.clip(round(start * video.fps), 0, video.num_frames - 1))
+                end = int(np.clip(round((start + span) * video.fps), first + 1, video.num_frames))
+                window = JpegVideo.from_jpegs([video.jpeg(position) for position in range(first, end)], video.fps)
+                yield self.features(window, self.protocol(), branch=None, layer=None).numpy()
+
+        return WindowedModel(span, self.frame_format, embed)

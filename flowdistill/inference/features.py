@@ -10,20 +10,18 @@ import math
 import shutil
 from collections.abc import Iterator, Sequence
 from contextlib import closing
-from functools import partial
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 import simplejpeg
 import torch
-from torch import Tensor
 
 from flowdistill.encoders.rows import RowWriter, StoredRows
 from flowdistill.frames.in_memory import encode_frames, stored_fps
 from flowdistill.frames.sliding_windows import VideoReader
-from flowdistill.frames.views import View, sample_views, slide
-from flowdistill.inference.adapters import Adapter, ClipAdapter, ViewAdapter, WindowedModel, window_track
+from flowdistill.frames.views import slide
+from flowdistill.inference.adapters import ClipAdapter, ViewAdapter, WindowedModel
 from flowdistill.inference.predictor import Predictor
 from pipeline_lib.artifacts.atomic import atomic_path, write_json
 from pipeline_lib.artifacts.checksums import digest
@@ -32,11 +30,7 @@ from pipeline_lib.artifacts.progress import Progress
 from pipeline_lib.config.data import FrameFormat
 from pipeline_lib.config.registry import streams
 from pipeline_lib.loading.eval_clips import PIXELS_PER_PASS, ProtocolClips
-from pipeline_lib.loading.sampling import DEFAULT_FPS
-from pipeline_lib.models.backbone import FrozenBackbone
-from pipeline_lib.models.pretrained.hub import fetch, weights_digest
 from pipeline_lib.tasks.base import pooled_features, video_outputs
-from pipeline_lib.utils.device import choose_device
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.video.content import hash_file
 from pipeline_lib.video.in_memory import JpegVideo
@@ -179,15 +173,6 @@ def _clip_track(adapter: ClipAdapter, fps: float, window: float | None) -> Windo
     return WindowedModel(span, frame_format, embed)
 
 
-def _backbone_features(backbone: FrozenBackbone, device: torch.device, video: JpegVideo) -> Tensor:
-    whole = View("frames", num_frames=backbone.num_frames, side=backbone.side)
-    (view,) = sample_views(video, video.fps, {"frames": whole}).values()
-    features = backbone(torch.from_numpy(view).to(device))
-    # The trend feature is redundant here, because the output is itself a sequence over time.
-    features.pop("trend", None)
-    return torch.cat(list(features.values())).cpu()
-
-
 def _window_record(tracks: Sequence[WindowedModel]) -> float | list[float]:
     """Return the seconds per window or, if the models differ in them, those of each model."""
     spans = [round(track.span, 6) for track in tracks]
@@ -198,50 +183,33 @@ class Extractor:
     """Computes features over time with one or more models, and concatenates them.
 
     Args:
-        models: Predictors, or backbone names for which ``is_hub_model`` is true.
+        models: The models. Each member of an ensemble counts as one.
         stride: The number of video frames between consecutive feature vectors.
         window: Seconds per window. The default is the length of a network's clips if they have a fixed stride, the
             ``window`` of a model from ``fit``, or else 1.
         transpose: Write (D, T) instead of (T, D).
-        device: The device for the backbones.
         num_threads: CPU threads for decoding.
     """
 
     def __init__(
-        self,
-        models: Sequence[Predictor | str],
-        stride: int,
-        window: float | None,
-        transpose: bool,
-        device: str,
-        num_threads: int,
+        self, models: Sequence[Predictor], stride: int, window: float | None, transpose: bool, num_threads: int
     ) -> None:
         self.stride = stride
         self.transpose = transpose
         self.num_threads = num_threads
-        self.device = choose_device(device)
-
-        self.models: list[Adapter | FrozenBackbone] = []
-        self.digests = []
-        for model in models:
-            if isinstance(model, str):
-                self.models.append(FrozenBackbone(model, int8=False).to(self.device))
-                self.digests.append(weights_digest(fetch(model)))
-            else:
-                self.models += [member.adapter for member in model.members]
-                self.digests.append(model.digest)
+        self.models = [member.adapter for model in models for member in model.members]
+        self.digests = [model.digest for model in models]
 
         self.window = window
         for one in self.models:
-            if window and isinstance(one, Adapter) and one.has_fixed_window:
+            if window and one.has_fixed_window:
                 raise UserError(f"--window does not apply to {one.name}, whose input has a fixed length.")
 
     def claim(self, folder: Path) -> None:
         """Record the settings in ``features.json``, so that files made with different settings are never reused."""
         layout = "(D, T)" if self.transpose else "(T, D)"
         # A clip's duration can depend on the frame rate, so each video also has a record of its own.
-        fps = next((model.default_fps for model in self.models if isinstance(model, Adapter)), DEFAULT_FPS)
-        window = _window_record(self._tracks(Path(), fps))
+        window = _window_record(self._tracks(Path(), self.models[0].default_fps))
         settings = {"models": self.digests, "stride": self.stride, "window": window, "layout": layout}
         path = folder / "features.json"
         if path.is_file() and json.loads(path.read_text(encoding="utf-8")) == settings:
@@ -258,13 +226,9 @@ class Extractor:
         for model in self.models:
             if isinstance(model, ClipAdapter):
                 tracks.append(_clip_track(model, fps, self.window))
-            elif isinstance(model, ViewAdapter):
-                tracks.append(model.track(video, self.window or model.config.window))
             else:
-                assert isinstance(model, FrozenBackbone)
-                frame_format = FrameFormat(short_side=model.side, jpeg_quality=95)
-                features = partial(_backbone_features, model, self.device)
-                tracks.append(window_track(features, frame_format, self.window or _DEFAULT_WINDOW))
+                assert isinstance(model, ViewAdapter)
+                tracks.append(model.track(video, self.window or model.config.window))
         return tracks
 
     def write(self, video: Path, output: Path) -> str:

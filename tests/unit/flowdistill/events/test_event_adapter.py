@@ -29,7 +29,7 @@ def test_unsupported_options_are_refused(clock_model, tmp_path):
         "every": lambda: detector.timeline("a.mp4", every=1),
         "clips or crops": lambda: detector.timeline("a.mp4", num_crops=3),
         "averaged": lambda: average_models([detector, detector]),
-        "--window": lambda: features.Extractor([detector], 4, 2.0, False, "cpu", 1),
+        "--window": lambda: features.Extractor([detector], 4, 2.0, False, 1),
         "PyTorch": lambda: detector.export(tmp_path / "export", pytorch=True),
     }.items():
         with pytest.raises(UserError, match=topic):
@@ -100,7 +100,7 @@ def test_cached_windows_are_reused_only_at_the_rate_of_the_model(clock_model, tr
 
 def test_features_over_time_come_from_the_centered_window_or_the_nearest_step(clock_model, tmp_path, monkeypatch):
     monkeypatch.setattr(features, "BLOCK_SECONDS", 1)
-    extractor = features.Extractor([clock_model(), clock_model(finds_events=True)], 6, None, False, "cpu", 1)
+    extractor = features.Extractor([clock_model(), clock_model(finds_events=True)], 6, None, False, 1)
     extractor.write(record(tmp_path / "a.mkv", FRAMES[:54]), tmp_path / "a.npy")
     windows, steps = np.load(tmp_path / "a.npy").T
     np.testing.assert_allclose(windows, [0.55, 0.9, 1.5, 2.1, 2.7, 3.3, 3.9, 4.5, 4.85], atol=0.04)

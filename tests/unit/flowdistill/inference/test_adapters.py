@@ -182,7 +182,7 @@ def test_a_renamed_training_clip_is_classified_from_its_cached_features(clock_mo
 
 
 def test_a_feature_window_that_is_shorter_than_a_frame_still_has_one_frame(clock_model, tmp_path):
-    extractor = features.Extractor([clock_model()], 4, 0.02, False, "cpu", 1)
+    extractor = features.Extractor([clock_model()], 4, 0.02, False, 1)
     extractor.write(record(tmp_path / "a.mkv", FRAMES[:20]), tmp_path / "a.npy")
     np.testing.assert_allclose(np.load(tmp_path / "a.npy")[:, 0], [0.25, 0.65, 1.05, 1.45, 1.85], atol=0.04)
 

@@ -11,7 +11,6 @@ import pandas as pd
 import pytest
 from known_models import FORMAT, clock_frames, color_meter, read_clock, record
 from small_tree import HEIGHT, WIDTH, frames_of, make_run, training_spec, write_video
-from tiny_backbones import tiny_backbone
 from torch import nn
 
 from flowdistill import UserError, load_model
@@ -93,16 +92,6 @@ def test_finished_files_are_reused_and_different_settings_are_never_mixed(
     assert main(["features", "b", "other/long.mkv", "--stride", "8", "-o", "features"]) == 1
 
 
-@pytest.mark.slow
-def test_features_can_be_extracted_with_a_backbone(tmp_path: Path) -> None:
-    write_video(FRAMES, 25.0, tmp_path / "long.mkv")
-    backbone = tiny_backbone("vit", tmp_path / "vit")
-    assert main(["features", backbone, str(tmp_path / "long.mkv"), "-o", str(tmp_path / "features")]) == 0
-    features = np.load(tmp_path / "features/long.npy")
-    # The features concatenate the class token, the mean token and the moving tokens.
-    assert features.shape == (2, 3 * 24) and not np.allclose(*features)
-
-
 @pytest.fixture
 def clock(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """Return a 6.1 s video that shows its own timestamp, and shorten the blocks so that it spans several."""
@@ -150,7 +139,7 @@ def test_fixed_clips_shift_inward_and_segments_shrink_at_the_ends_of_a_video(
     clock, window, transpose, tmp_path
 ) -> None:
     models = [color_meter({"stride": 5}), color_meter({"spacing": "segments", "num_frames": 20})]
-    Extractor(models, 4, window, transpose, "cpu", 1).write(clock, tmp_path / "a.npy")
+    Extractor(models, 4, window, transpose, 1).write(clock, tmp_path / "a.npy")
     features = np.load(tmp_path / "a.npy")
     seconds = read_clock(127.5 * ((features if transpose else features.T) + 1))
     assert seconds.shape == (6, 16)
@@ -185,7 +174,7 @@ def test_the_output_mirrors_the_folders_of_the_input(tmp_path: Path, monkeypatch
 
 
 def test_features_are_recomputed_only_for_a_changed_video(tmp_path: Path, caplog) -> None:
-    extractor = Extractor([color_meter()], 4, None, False, "cpu", 1)
+    extractor = Extractor([color_meter()], 4, None, False, 1)
     output = tmp_path / "a.npy"
     video = record(tmp_path / "b.mkv", clock_frames(4))
     extractor.write(video, output)
@@ -206,7 +195,7 @@ def test_features_are_recomputed_only_for_a_changed_video(tmp_path: Path, caplog
 
 @pytest.mark.parametrize("name", ["a.npy", "a.part"])
 def test_the_settings_of_a_folder_can_change_only_while_it_has_no_features(name: str, tmp_path: Path) -> None:
-    plain, transposed = (Extractor([color_meter()], 4, None, transpose, "cpu", 1) for transpose in (False, True))
+    plain, transposed = (Extractor([color_meter()], 4, None, transpose, 1) for transpose in (False, True))
     transposed.claim(tmp_path)
     plain.claim(tmp_path)
     (tmp_path / name).touch()
@@ -220,9 +209,9 @@ def test_incompatible_settings_are_refused_and_leave_no_files(clock: Path, tmp_p
     models = [color_meter(), color_meter(frame_format=FrameFormat(normalize_contrast=True))]
     fixed = color_meter(network=StagedNetwork({"grid": nn.AvgPool3d(1)}, FeatureHead(), ClipInput(3, num_frames=4), 3))
     with pytest.raises(UserError, match="--window"):
-        Extractor([*models, fixed], 4, 2.0, False, "cpu", 1)
+        Extractor([*models, fixed], 4, 2.0, False, 1)
     with pytest.raises(UserError, match="normalize_contrast"):
-        Extractor(models, 4, None, False, "cpu", 1).write(clock, tmp_path / "a.npy")
+        Extractor(models, 4, None, False, 1).write(clock, tmp_path / "a.npy")
     assert list(tmp_path.iterdir()) == [clock]
 
 
