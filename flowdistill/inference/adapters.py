@@ -160,14 +160,13 @@ class Adapter(ABC):
         """Classify a video that is in the model's frame format."""
 
     @abstractmethod
-    def features(self, video: JpegVideo, protocol: EvalConfig, branch: str | None, layer: str | None) -> Tensor:
+    def features(self, video: JpegVideo, protocol: EvalConfig, layer: str | None) -> Tensor:
         """Extract the classifier's input features (D,), or the activations of a layer.
 
         Args:
             video: Frames in the model's format.
             protocol: The clips and crops to average.
-            branch: A view of a model from ``fit``, or None for all.
-            layer: An endpoint of any other model, or None for the pooled features.
+            layer: An endpoint of a network, or None for the pooled features.
         """
 
     def check_classifier(self) -> None:
@@ -287,10 +286,8 @@ class ClipAdapter(Adapter):
         """Return the network's input for each view of a video, as float32 (views, C, T, H, W) on the CPU."""
         return self._run(video, protocol, lambda batch: input_clip(batch, self.config.modality).cpu())
 
-    def features(self, video: JpegVideo, protocol: EvalConfig, branch: str | None, layer: str | None) -> Tensor:
+    def features(self, video: JpegVideo, protocol: EvalConfig, layer: str | None) -> Tensor:
         """Average the pooled features of the clips, or stack their activations at ``layer``."""
-        if branch is not None:
-            raise UserError(f"{self.name} has no branches. Pass `layer` instead of `branch`.")
         if layer is None:
             return self._run(video, protocol, pooled_features(self.model, self.config.modality)).mean(dim=0).float()
         self.model.check_names([layer])
@@ -437,13 +434,12 @@ class ViewAdapter(Adapter):
     def classify(self, video: JpegVideo, protocol: EvalConfig) -> Prediction:
         return self._prediction(self.model.heads.classify(self._encode(video)), video.num_frames)
 
-    def features(self, video: JpegVideo, protocol: EvalConfig, branch: str | None, layer: str | None) -> Tensor:
-        """Concatenate the features of the view ``branch``, or of all views."""
-        branches = dict.fromkeys(feature.view for feature in self.config.features)
-        if layer is not None or branch not in (None, *branches):
-            raise UserError(f"{self.name} does not support `layer`. Pass `branch` with one of {', '.join(branches)}.")
+    def features(self, video: JpegVideo, protocol: EvalConfig, layer: str | None) -> Tensor:
+        """Concatenate the features of all views."""
+        if layer is not None:
+            raise UserError(f"{self.name} is from `fit`, so it does not support `layer`.")
         features = self._encode(video)
-        parts = [features[feature.name] for feature in self.config.features if branch in (None, feature.view)]
+        parts = [features[feature.name] for feature in self.config.features]
         return torch.from_numpy(np.concatenate(parts)).float()
 
     def track(self, path: Path, span: float) -> WindowedModel:
@@ -454,6 +450,6 @@ class ViewAdapter(Adapter):
                 first = int(np.clip(round(start * video.fps), 0, video.num_frames - 1))
                 end = int(np.clip(round((start + span) * video.fps), first + 1, video.num_frames))
                 window = JpegVideo.from_jpegs([video.jpeg(position) for position in range(first, end)], video.fps)
-                yield self.features(window, self.protocol(), branch=None, layer=None).numpy()
+                yield self.features(window, self.protocol(), layer=None).numpy()
 
         return WindowedModel(span, self.frame_format, embed)

@@ -454,7 +454,6 @@ class Predictor:
         self,
         video: Video,
         *,
-        branch: str | None = None,
         layer: str | None = None,
         fps: float | None = None,
         num_clips: NumClips | None = None,
@@ -465,8 +464,7 @@ class Predictor:
 
         Args:
             video: The video.
-            branch: For a model from ``fit``, the name of one input view. By default all are concatenated.
-            layer: For all other models, a layer name from ``model.endpoints``.
+            layer: A layer name from ``model.endpoints``. A model from ``fit`` has none.
             fps: Frame rate of an array or tensor.
             num_clips: As in :meth:`predict`.
             num_crops: As in :meth:`predict`.
@@ -477,7 +475,7 @@ class Predictor:
             ``logits``. An ensemble concatenates the features of its members, and does not take ``layer``.
 
         Raises:
-            UserError: If the branch or layer is unknown, the video is unreadable, or an argument is invalid.
+            UserError: If the layer is unknown, the video is unreadable, or an argument is invalid.
 
         Examples:
             >>> from flowdistill import load_model
@@ -492,7 +490,7 @@ class Predictor:
         self._warn_of_input(video, fps, decoded[0], segment)
         features = []
         for adapter, frames in zip(adapters, decoded, strict=True):
-            features.append(adapter.features(frames, adapter.protocol(num_clips, num_crops), branch, layer))
+            features.append(adapter.features(frames, adapter.protocol(num_clips, num_crops), layer))
         return torch.cat(features)
 
     def export(self, folder: str | Path, *, onnx: bool = True, pytorch: bool | None = None) -> list[str]:

@@ -15,7 +15,6 @@ import numpy as np
 import onnx
 import pandas as pd
 import pytest
-import torch
 from documents import REPOSITORY, blocks
 from model_card import script_probabilities
 from safetensors.torch import load_file, save_file
@@ -152,8 +151,6 @@ def test_features_over_time_match_the_features_of_each_window(predictor: Predict
     assert main(["features", "run", str(video), "-o", str(tmp_path), "--stride", "12"]) == 0
     expected = predictor.features(write_video(tmp_path / "third.mp4", clips[2]))
     np.testing.assert_allclose(np.load(tmp_path / "long.npy")[2], expected, atol=1e-3)
-    parts = [predictor.features(tmp_path / "third.mp4", branch=view) for view in predictor.config.views]
-    assert torch.equal(torch.cat(parts), expected)
 
 
 @pytest.mark.parametrize(("num_frames", "fps", "warns"), [(12, 15, False), (2, 15, True), (12, 3, True)])

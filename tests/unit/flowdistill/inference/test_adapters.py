@@ -61,13 +61,12 @@ def test_an_ensemble_of_identical_multi_label_models_predicts_what_each_does(clo
 @both_kinds
 def test_the_features_of_a_video_describe_its_middle(clock_model, finds_events):
     model = clock_model(finds_events)
-    for branch in (None, "probe"):
-        assert model.features(FRAMES[10:38], branch=branch).item() == pytest.approx(2.4, abs=0.08)
+    assert model.features(FRAMES[10:38]).item() == pytest.approx(2.4, abs=0.08)
 
 
 def test_unsupported_options_are_refused(clock_model, tmp_path):
     classifier = clock_model()
-    for options in ({"branch": "motion"}, {"layer": "logits"}, {"num_clips": 1}, {"num_crops": 1}):
+    for options in ({"layer": "logits"}, {"num_clips": 1}, {"num_crops": 1}):
         with pytest.raises(UserError):
             classifier.features(FRAMES, **options)
 

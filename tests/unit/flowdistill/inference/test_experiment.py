@@ -273,7 +273,6 @@ def test_a_flow_probe_returns_the_times_of_the_middle_clip() -> None:
 def test_calls_that_the_model_does_not_support_are_refused() -> None:
     for topic, call in {
         "classifier": lambda: color_meter(task=None).predict(FRAMES),
-        "layer": lambda: color_meter().features(FRAMES, branch="motion"),
         "num_clips": lambda: color_meter().flow(FRAMES, num_clips=2),
         "flow": lambda: color_meter(modality="flow").predict(FRAMES),
         "window": lambda: next(color_meter({"spacing": "segments"}).stream(FRAMES)),
