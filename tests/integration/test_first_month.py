@@ -100,7 +100,6 @@ def grow_until_a_training_cannot_start(lab: Lab) -> None:
         run.wait(300)
 
     assert [job] not in slurm.queue("%i")
-    assert re.search("warning: train_teacher.*`runtime`", log.read_text().partition("SLURM jobid")[0])
     assert len(list(lab.output.glob("motion/*/*/*/*.h5"))) == num_shards
 
 

@@ -235,7 +235,6 @@ def _submission_options(words: Sequence[str]) -> tuple[dict[str, Any], dict[str,
     parser.add_argument("--executor", "-e")
     parser.add_argument("--slurm-logdir")
     parser.add_argument("--max-threads", type=int)
-    parser.add_argument("--retries", "--restart-times", "-T", type=int)
     for section in _SECTIONS:
         parser.add_argument(_option_name(section), nargs="*")
     parser.add_argument("--resources", "--res", nargs="*")

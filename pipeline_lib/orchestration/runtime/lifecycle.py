@@ -173,7 +173,7 @@ class Invocation:
         layout = self.plan.layout
         supervise_jobs(self.flags, submissions_file(layout, self.reruns.invocation_id), layout.slurm_logs())
         if self.flags.submits_jobs:
-            check_requests(self.reruns, log_message)
+            check_requests(self.reruns)
         self._preflight.check()
         edits = find_code_edits(self.reruns)
         if self._needs_confirmation(edits):

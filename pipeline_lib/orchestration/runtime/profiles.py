@@ -49,7 +49,7 @@ GPU_RESOURCES = ("gres", "gpu", "nodes", "tasks", "tasks_per_gpu", "mpi")
 
 
 class JobRequest(NamedTuple):
-    """What one attempt of a job requests per node. A value that only Snakemake can evaluate is left as its text."""
+    """What a job first requests per node. A value that only Snakemake can evaluate is left as its text."""
 
     partition: str
     nodes: int | str
@@ -77,7 +77,6 @@ class ClusterResources:
     totals: Mapping[str, Any] = field(default_factory=dict)
     set_threads: Mapping[str, Any] = field(default_factory=dict)
     max_threads: int | None = None
-    retries: int = 0
 
     @classmethod
     def parse(cls, options: Mapping[str, Any]) -> Self:
@@ -92,7 +91,6 @@ class ClusterResources:
             totals=_assignments(options.get("resources")),
             set_threads=_assignments(options.get("set_threads")),
             max_threads=int(options.get("max_threads") or 0) or None,
-            retries=int(options.get("retries") or 0),
         )
 
         for rule in rules:
@@ -163,10 +161,10 @@ class ClusterResources:
             threads = value
         return min(threads, self.max_threads or threads)
 
-    def evaluate(self, rule: str, placement: Placement | None, threads: int, attempt: int) -> JobRequest:
+    def evaluate(self, rule: str, placement: Placement | None, threads: int) -> JobRequest:
         """Return what the SLURM executor requests for a job with this placement, which is None on the CPU."""
         expressions = self.request(rule, placement)
-        values = {name: _evaluate(value, threads=threads, attempt=attempt) for name, value in expressions.items()}
+        values = {name: _evaluate(value, threads=threads, attempt=1) for name, value in expressions.items()}
         for name, total in self.totals.items():
             if isinstance(values.get(name), int) and isinstance(total, int):
                 values[name] = min(values[name], total)

@@ -1,10 +1,9 @@
-"""Set up Snakemake's SLURM executor, and ask SLURM about jobs and partitions.
+"""Set up Snakemake's SLURM executor, and ask SLURM about jobs.
 
 The executor has no settings for what ``slurm_commands`` adds to it, so the scripts in ``slurm_wrappers/`` take the
 place of SLURM's commands on ``PATH``.
 """
 
-import math
 import os
 import re
 import shutil
@@ -21,17 +20,6 @@ class QueueEntry(NamedTuple):
 
     state: str
     reason: str
-
-
-class NodeType(NamedTuple):
-    """The size of some of a partition's nodes, and the partition's time limit."""
-
-    partition: str
-    is_default: bool
-    minutes: float
-    cores: int
-    memory_mb: int
-    gpus: int
 
 
 def prepare_slurm(local_disk: str | None = None, library: Path = PACKAGE) -> None:
@@ -90,25 +78,3 @@ def user_jobs(user: str, timeout: float = 3) -> dict[str, QueueEntry] | None:
         return None
     rows = re.findall(r"^(\d+) (\w+) ?(.*)", text, re.MULTILINE)
     return {job_id: QueueEntry(state, reason) for job_id, state, reason in rows}
-
-
-def node_types() -> list[NodeType]:
-    """List the kinds of nodes in each partition. The list is empty if SLURM cannot be reached."""
-    text = _ask("sinfo", "--noheader", "--all", "--exact", "--format=%P|%l|%c|%m|%G", timeout=10)
-    rows = re.findall(r"^([^|*\n]+)(\*?)\|(.+)\|(\d+)\|(\d+)\|(.*)", text or "", re.MULTILINE)
-
-    nodes = []
-    for partition, star, time_limit, cores, memory_mb, gres in rows:
-        # A node lists each type of GPU with its sockets, as in `gpu:a100:4(S:0-1),gpu:4090:2(S:0)`.
-        gpus = sum(map(int, re.findall(r"(?:^|,)gpu(?::[\w.-]+)*:(\d+)(?=[(,]|$)", gres)))
-        nodes.append(NodeType(partition, bool(star), _minutes(time_limit), int(cores), int(memory_mb), gpus))
-    return nodes
-
-
-def _minutes(time_limit: str) -> float:
-    """Convert ``[[DAYS-]HOURS:]MINUTES:SECONDS`` to minutes. Anything else, such as ``infinite``, is no limit."""
-    match = re.fullmatch(r"(?:(?:(\d+)-)?(\d+):)?(\d+):\d+", time_limit)
-    if match is None:
-        return math.inf
-    days, hours, minutes = (int(group or 0) for group in match.groups())
-    return (24 * days + hours) * 60 + minutes

@@ -1,6 +1,5 @@
 """Test the checks of what jobs request from a cluster, and the explanations of why they wait."""
 
-import os
 import shlex
 from collections.abc import Callable
 from pathlib import Path
@@ -24,30 +23,23 @@ PROFILE = {
     "set-threads": {"manifest": 16},
     "set-resources": {"train_baseline": {"max_gres": "gpu:1", "threads_per_gpu": 8, "runtime": 720}},
 }
-LARGE_NODE = "all*|infinite|64|512000|gpu:a100:4(S:0-1),gpu:4090:2(S:0)"
 
 
 @pytest.fixture
-def check(repository: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[..., list[str]]:
-    """Return a function that checks the jobs of a training, and returns the warnings."""
+def check(repository: Path, tmp_path: Path) -> Callable[..., None]:
+    """Return a function that checks the jobs of a training."""
     (tmp_path / "config.yaml").write_text(yaml.safe_dump(PROFILE))
-    monkeypatch.setenv("PATH", str(tmp_path), prepend=os.pathsep)
 
-    def warnings(options: str = "", nodes: str = LARGE_NODE, device: str = "auto", merges: bool = True) -> list[str]:
-        (tmp_path / "sinfo").write_text(f"#!/bin/sh\necho '{nodes}'")
-        (tmp_path / "sinfo").chmod(0o755)
+    def check_training(options: str = "", device: str = "auto", merges: bool = True) -> None:
         words = ["--profile", str(tmp_path), *shlex.split(options)]
         flags = read_flags(["snakemake", *(with_profile_settings(words) if merges else words)])
         changes = {"output": str(tmp_path / "output"), "hardware": {"device": device}}
         plan = load_plan(repository, changes=changes, requested=["baseline_demo"])
         reruns = Reruns(plan, flags)
         reruns.request([plan.replicate("baseline_demo").weights])
+        check_requests(reruns)
 
-        messages: list[str] = []
-        check_requests(reruns, messages.append)
-        return messages
-
-    return warnings
+    return check_training
 
 
 @pytest.mark.parametrize("option", ["--cores all", "--cores 15", "-c4", "--cores=1", "--cores"])
@@ -55,8 +47,8 @@ def test_too_few_cores_are_refused_unless_the_limit_is_deliberate(option, check,
     monkeypatch.setattr("pipeline_lib.orchestration.runtime.flags.visible_cores", lambda: 4)
     with pytest.raises(UserError, match="--cores"):
         check(option)
-    assert not check(f"{option} --max-threads 1")
-    assert not check("--cores 16")
+    check(f"{option} --max-threads 1")
+    check("--cores 16")
 
 
 @pytest.mark.parametrize(
@@ -72,7 +64,7 @@ def test_too_few_cores_are_refused_unless_the_limit_is_deliberate(option, check,
 def test_an_option_may_not_discard_settings_of_the_profile(option, lost, check):
     with pytest.raises(UserError, match=lost):
         check(option, merges=False)
-    assert not check(option)
+    check(option)
 
 
 @pytest.mark.parametrize("resource", ["gpu=1", "gres=gpu:1", "gpu_model=a100"])
@@ -80,29 +72,8 @@ def test_no_gpu_may_be_reserved_for_the_cpu(resource, check):
     option = f"--set-resources train_baseline:{resource}"
     with pytest.raises(UserError, match="train_baseline"):
         check(option, device="cpu")
-    assert not check(option)
-    assert not check(device="cpu", nodes="all*|infinite|64|512000|(null)")
-
-
-@pytest.mark.parametrize(
-    ("nodes", "option", "expected"),
-    [
-        ("all*|12:00:00|16|3000|gpu:1", "", []),
-        ("all*|1-00:00:00|16|3000|gpu:1", "--set-resources train_baseline:runtime=1441", ["`runtime`"]),
-        ("all*|11:59:00|15|3000|gpu:1", "", ["`set-threads`", "`runtime`"]),
-        ("all*|infinite|16|2999|gpu:1", "", ["Attempt 3"]),
-        ("cpu*|infinite|16|3000|(null)\ngpu|infinite|16|3000|gpu:1", "", ["`max_gres`"]),
-        ("cpu*|30:00|1|1|(null)\ngpu|infinite|16|3000|gpu:1", "--default-resources slurm_partition=cpu,gpu", []),
-        # Only the node without a GPU has enough cores for the training.
-        ("all*|infinite|16|3000|(null)\nall*|infinite|7|3000|gpu:1", "", ["train_baseline: A job requests 8 cores"]),
-        (LARGE_NODE, "--default-resources slurm_partition=typo", ["typo"]),
-        ("", "", []),
-    ],
-)
-def test_a_request_beyond_its_partition_is_announced(nodes, option, expected, check):
-    warnings = check(option, nodes)
-    assert len(warnings) == len(expected)
-    assert all(text in warning for text, warning in zip(expected, warnings, strict=True))
+    check(option)
+    check(device="cpu")
 
 
 def remedy(reason: str, other_job: str = "PENDING") -> str:
