@@ -40,7 +40,6 @@ from pipeline_lib.artifacts.provenance import (
     artifact_digest,
     artifacts_digest,
     check_companion,
-    check_page,
     check_weights_file,
     code_label,
     read_metadata,
@@ -348,7 +347,7 @@ def _checker(root: Path, path: Path) -> Callable[[Path], object] | None:
         return (lambda file: check_companion(weights, file, file.read_bytes())) if weights.is_file() else None
     if path.suffix == ".json":
         return read_checked_json if top_folder in ("media", "manifests", "evaluations", "downloads") else None
-    return {".parquet": check_table, ".safetensors": check_weights_file, ".html": check_page}.get(path.suffix)
+    return {".parquet": check_table, ".safetensors": check_weights_file}.get(path.suffix)
 
 
 def _check_checkpoint(path: Path) -> None:

@@ -18,7 +18,6 @@ from pathlib import Path
 from typing import Any, BinaryIO, TypeAlias
 
 from pipeline_lib import __version__
-from pipeline_lib.artifacts.atomic import write_bytes
 from pipeline_lib.artifacts.checksums import (
     CorruptFileError,
     corruption_named,
@@ -298,29 +297,3 @@ class ContentDigest:
     def hexdigest(self) -> str:
         """Return the digest as 64 hex digits."""
         return self._hasher.hexdigest()
-
-
-def with_placeholder(record: Record) -> Record:
-    """Add a placeholder for the page digest to the provenance."""
-    return record | {"page": "0" * 64}
-
-
-def _with_page_digest(page: bytes) -> bytes:
-    """Set a page's digest to the SHA-256 of the page with the placeholder."""
-    start = page.rindex(b'"page": "') + len(b'"page": "')
-    before = page[:start]
-    after = page[start + 64 :]
-    return before + hashlib.sha256(before + b"0" * 64 + after).hexdigest().encode() + after
-
-
-def write_page(path: Path, page: str) -> None:
-    """Fill in the digest placeholder and write the page atomically."""
-    write_bytes(path, _with_page_digest(page.encode()))
-
-
-def check_page(path: Path) -> None:
-    """Verify a page's digest. Raise ``UserError`` if it is missing, ``CorruptFileError`` if it is corrupt."""
-    with corruption_named(path):
-        page = path.read_bytes()
-        if page != _with_page_digest(page):
-            raise CorruptFileError(path, "the page does not match its digest")

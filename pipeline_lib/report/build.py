@@ -14,13 +14,12 @@ from markupsafe import Markup
 from PIL import Image
 
 from pipeline_lib import __version__
+from pipeline_lib.artifacts.atomic import write_bytes
 from pipeline_lib.artifacts.provenance import (
     Record,
     artifact_digest,
     distribution_versions,
     read_record,
-    with_placeholder,
-    write_page,
 )
 from pipeline_lib.artifacts.stage import Stage
 from pipeline_lib.config.job_specs import ReportSpec
@@ -266,6 +265,6 @@ def write_report(spec: ReportSpec, root: Path, output: Path) -> Report:
             ["jinja2", "matplotlib", "numpy", "pillow", "scipy", "opencv-contrib-python-headless"]
         )
         if not stage.reuse(spec.model_dump(mode="json"), inputs, versions):
-            write_page(output, page(report, motion_galleries, with_placeholder(stage.record), mistakes))
+            write_bytes(output, page(report, motion_galleries, stage.record, mistakes).encode())
             stage.finish({"artifacts": len(inputs)})
     return report

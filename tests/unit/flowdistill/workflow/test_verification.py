@@ -18,7 +18,6 @@ from flowdistill.workflow import verify as verification
 from flowdistill.workflow.verify import check_file, verify
 from pipeline_lib.artifacts.checksums import CorruptFileError
 from pipeline_lib.artifacts.layout import Layout
-from pipeline_lib.artifacts.provenance import check_page
 from pipeline_lib.artifacts.stage import sidecar_path
 from pipeline_lib.artifacts.tables import check_table
 from pipeline_lib.config.job_specs import FeaturesSpec
@@ -130,7 +129,7 @@ KINDS: dict[str, tuple[Callable[[Layout], Path], Callable[[Project, Path], objec
         lambda project, _: collect(project.plan.report("one"), project.layout.root).results,
     ),
     "features": (lambda at: at.features(*RUN, "two_clips"), lambda _, path: check_table(path)),
-    "report": (lambda at: at.report("one"), lambda _, path: check_page(path)),
+    "report": (lambda at: at.report("one"), None),
     "checkpoint": (lambda at: at.experiment(*RUN) / "checkpoints/step_000000001.pt", None),
     "synthetic video": (
         lambda at: at.media_folder("synthetic") / "train/train_000000.mp4",
@@ -173,7 +172,7 @@ def test_an_intact_project_passes_and_every_kind_of_artifact_is_checked(
     # Without sidecars, the checksums inside the artifacts are used.
     monkeypatch.setattr(verification, "_recorded_digests", lambda paths: {})
     actual = verify(project.layout.root, 1)
-    assert actual.is_sound and {path.suffix for path in actual.paths("unchecked")} == {".mp4", ".csv"}
+    assert actual.is_sound and {path.suffix for path in actual.paths("unchecked")} == {".mp4", ".csv", ".html"}
 
 
 @pytest.mark.parametrize("kind", KINDS)
