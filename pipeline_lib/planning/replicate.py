@@ -394,11 +394,6 @@ class Replicate:
         """The shards that an evaluation reads. Motion is included only if the model or the task needs it."""
         return self._clip_shards("flow" in eval_modalities(self.task, self.trained.modality))
 
-    def proposals(self, protocol: str) -> list[Path]:
-        """Return the proposal files of a protocol; empty if it uses ground-truth boxes."""
-        name = self.configuration.protocols[protocol].proposals
-        return [] if name is None else self._shards(self.layout.proposals, name)
-
     def _clip_shards(self, with_motion: bool) -> list[Path]:
         # A flow-only network still needs the frame shards, because they contain the table of videos.
         return self._shards(self.layout.frames) + (self._shards(self.layout.motion, self.motion) if with_motion else [])
