@@ -32,7 +32,6 @@ if TYPE_CHECKING:
     from flowdistill.inference.prediction import Prediction
     from flowdistill.inference.predictor import Predictor
     from flowdistill.runs.spec import HeadOptions
-    from flowdistill.workflow.target_results import load_target_results
     from pipeline_lib.objectives.distillation_loss import DistillationLoss
     from pipeline_lib.objectives.modist.contrastive_loss import MoDistLoss
     from pipeline_lib.plugins import (
@@ -66,7 +65,6 @@ __all__ = [
     "fit",
     "list_models",
     "load_model",
-    "load_target_results",
     "register_dataset",
     "register_distance",
     "register_encoder",
@@ -96,7 +94,6 @@ _MODULES = {
     "fit": "flowdistill.fitting.fit",
     "list_models": "pipeline_lib.plugins",
     "load_model": "flowdistill.inference.load",
-    "load_target_results": "flowdistill.workflow.target_results",
     "register_dataset": "pipeline_lib.plugins",
     "register_distance": "pipeline_lib.plugins",
     "register_encoder": "flowdistill.encoders.registry",

@@ -107,7 +107,7 @@ def _difference_records(report: Report) -> Iterator[dict[str, Any]]:
 
 
 def results_frame(report: Report, rows: Rows = "experiments") -> pd.DataFrame:
-    """Tabulate a report's results. ``flowdistill.load_target_results`` documents the columns."""
+    """Tabulate a report's results, with accuracies and mAP in percent, and end-point errors in pixels."""
     builders = {"experiments": _experiment_records, "runs": _run_records, "differences": _difference_records}
     records = list(builders[rows](report))
 
