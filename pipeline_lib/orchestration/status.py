@@ -15,7 +15,7 @@ from typing import Literal
 
 import psutil
 
-from pipeline_lib.artifacts.job_status import SILENCE_SECONDS, JobStatus, format_duration, read_job_status, time_left
+from pipeline_lib.artifacts.job_status import SILENCE_SECONDS, JobStatus, read_job_status
 from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.config.experiments import IMPORTED
 from pipeline_lib.download.summary import describe_changes, describe_failures
@@ -82,14 +82,12 @@ class StageState:
     Attributes:
         name: The folder or the file of the results, below the output root.
         counts: The number of jobs in each state that occurs.
-        seconds_left: The time until the stage's running and queued jobs have finished, if it can be estimated.
     """
 
     name: str
     rule: str
     state: State
     counts: dict[State, int]
-    seconds_left: float | None
     jobs: list[JobState]
 
     @property
@@ -355,20 +353,6 @@ def _download_state(plan: Plan, name: str, activity: _Activity) -> JobState:
     return JobState(name, "stale" if changes else "done", changes)
 
 
-def _seconds_left(jobs: Sequence[JobState], activity: _Activity) -> float | None:
-    """Estimate a stage's time left, assuming that as many of its jobs keep running at once as do now."""
-    num_running = sum(job.state == "running" for job in jobs)
-    if not num_running:
-        return None
-    statuses = {}
-    for job in jobs:
-        status = activity.status(job.name)
-        if status and (job.state == "running" or (job.state == "done" and status.has_succeeded)):
-            statuses[job.name] = status
-    names = [job.name for job in jobs if job.state == "queued" or job.name in statuses]
-    return time_left(dict.fromkeys(names, "stage"), statuses, num_running).seconds
-
-
 def _started_downloads(reruns: Reruns, names: Sequence[str]) -> list[str]:
     """List the downloads that have been started for the datasets among these artifacts."""
     layout = reruns.layout
@@ -416,8 +400,7 @@ def workflow_status(reruns: Reruns, paths: Sequence[Path]) -> Status:
     for name, members in jobs.items():
         tally = Counter(job.state for job in members)
         counts = {state: tally[state] for state in _STATES if tally[state]}
-        seconds_left = _seconds_left(members, activity)
-        stages.append(StageState(name, rules[name], next(iter(counts)), counts, seconds_left, members))
+        stages.append(StageState(name, rules[name], next(iter(counts)), counts, members))
     active = [invocation.describe() for invocation in activity.invocations]
     return Status(str(layout.root.absolute()), active, reruns.jobs.unscanned, stages)
 
@@ -430,8 +413,6 @@ def _stage_row(stage: StageState) -> list[str]:
         details = [job.detail for job in stage.jobs if job.state == "queued" and job.detail][:1]
     if len(stage.counts) > 1:
         details.insert(0, ", ".join(f"{count} {state}" for state, count in stage.counts.items() if state != "done"))
-    if len(stage.jobs) > 1 and stage.seconds_left is not None:
-        details.insert(0, f"about {format_duration(stage.seconds_left)} left")
     num_done = f"{stage.counts.get('done', 0)}/{len(stage.jobs)}"
     return [stage.name, stage.state, num_done, "; ".join(filter(None, details))]
 

@@ -51,7 +51,7 @@ def test_status_follows_a_job_from_stale_to_running_to_failed(project: Project, 
         # Without arguments, the command finds the run's target and configuration.
         during = stages(project)
         assert [during[name]["state"] for name in (FLOW, TEACHER, STUDENT)] == ["done", "running", "queued"]
-        assert during[TEACHER]["seconds_left"] > 60 and "report/demo.html" not in during
+        assert during[TEACHER]["jobs"][0]["seconds_left"] > 60 and "report/demo.html" not in during
         os.kill(workers(project, "train")[0].pid, signal.SIGKILL)
         assert run.wait(120) != 0
 
