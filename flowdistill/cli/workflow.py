@@ -250,7 +250,7 @@ def estimate(
 ) -> None:
     """Estimate the jobs, disk space, compute time, cores, host memory and reads of a target."""
     from flowdistill.workflow.terminal import find_profile
-    from pipeline_lib.orchestration.estimate import Limits, assumed_durations, speed_range, workload
+    from pipeline_lib.orchestration.estimate import Limits, speed_range, workload
     from pipeline_lib.orchestration.load_config import find_project
     from pipeline_lib.utils.text import text_table
 
@@ -301,11 +301,6 @@ def estimate(
         print(f"\nTo keep its GPUs busy, each training job needs:\n{_training_needs(trainings)}")
 
     print(f"\nDays assume {limits.about}. Stages run one after another, and the jobs within a stage run in parallel.")
-    for dataset, seconds in assumed_durations(plan, target).items():
-        print(
-            f"The length of the videos of {dataset} is not known, so this estimate assumes {seconds:g} s per video. "
-            "It uses the real length once the manifest has probed the videos."
-        )
     print(assumption)
     if not on_gpu and hardware.device == "auto":
         print("No usable GPU was found. To estimate for GPUs, add --set hardware.device=cuda.")

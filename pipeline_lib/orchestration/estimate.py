@@ -236,21 +236,6 @@ def frames_per_video(plan: Plan, dataset: str, frame_format: str) -> float:
     return min(seconds, config.max_seconds or math.inf) * _stored_fps(plan, dataset, frame_format)
 
 
-def _assumed_seconds(plan: Plan, dataset: str) -> float | None:
-    """Return the duration that is assumed for a dataset's videos, or None if their real duration is known."""
-    config = plan.configuration.datasets[dataset]
-    if config.synthetic is not None or dataset_size(plan, dataset).mean_seconds:
-        return None
-    return min(config.format_entry.seconds_per_video, config.max_seconds or math.inf)
-
-
-def assumed_durations(plan: Plan, target: str) -> dict[str, float]:
-    """Map each of a target's datasets whose video duration is unknown to the seconds that ``workload`` assumes."""
-    replicates = required_trainings(plan.replicates(*plan.experiments_of(target)))
-    durations = {replicate.shard_owner: _assumed_seconds(plan, replicate.shard_owner) for replicate in replicates}
-    return {dataset: seconds for dataset, seconds in durations.items() if seconds}
-
-
 def required_trainings(replicates: Iterable[Replicate]) -> list[Replicate]:
     """Return the replicates that ``replicates`` need, including themselves, in dependency order."""
     ordered: list[Replicate] = []
@@ -328,9 +313,8 @@ def _extraction(
     frames = size.videos * length
     hours = frames * scale / FRAMES_PER_CORE / 3600
     basis = f"{frames:,.0f} frames"
-    seconds = _assumed_seconds(plan, dataset)
-    if seconds:
-        basis += f", assuming {seconds:g} s per video"
+    if plan.configuration.datasets[dataset].synthetic is None and not size.mean_seconds:
+        basis += f", assuming {length / _stored_fps(plan, dataset, frame_format):g} s per video"
     gigabytes = frames * pixels * BYTES_PER_PIXEL / 1e9
     stages = [StageCost("frames", label, shards, gigabytes, hours, 0.0, basis, "extract_frames")]
 

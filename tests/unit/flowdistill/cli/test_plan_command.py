@@ -18,7 +18,6 @@ from pipeline_lib.orchestration.estimate import (
     Limits,
     Speeds,
     StageCost,
-    assumed_durations,
     dataset_size,
     frames_per_video,
     required_trainings,
@@ -318,11 +317,15 @@ def test_gpu_hours_are_a_range_until_they_are_measured(
 
 def test_a_video_length_is_assumed_only_until_the_manifest_has_one(repository: Path, overlay: Path) -> None:
     plan = load_plan(repository, [overlay], requested=["d3d_k400", "demo_d3d"])
-    assert assumed_durations(plan, "d3d_k400") == {"kinetics400": 10.0}
-    assert assumed_durations(plan, "demo_d3d") == {}
+
+    def assumptions(target: str) -> list[str]:
+        return [stage.basis.partition("assuming ")[2] for stage in workload(plan, target) if "assuming" in stage.basis]
+
+    assert assumptions("d3d_k400") == ["10 s per video"]
+    assert assumptions("demo_d3d") == []
     summary = {"digest": "0" * 64, "classes": ["a"], "status": {"accepted": 1300}, "mean_seconds": 25.0}
     write_checked_json(plan.layout.summary("kinetics400"), summary)
-    assert assumed_durations(plan, "d3d_k400") == {}
+    assert assumptions("d3d_k400") == []
 
 
 def test_the_number_of_cores_must_be_positive(capsys: pytest.CaptureFixture[str]) -> None:
