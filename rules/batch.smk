@@ -42,4 +42,4 @@ rule infer:
 
 
 onstart:
-    supervise_jobs(FLAGS, Path("submissions.jsonl"), Path("logs/slurm"))
+    supervise_jobs(FLAGS, Path("submissions.jsonl"))

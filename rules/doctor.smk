@@ -38,4 +38,4 @@ rule distill:
 
 
 onstart:
-    supervise_jobs(FLAGS, Path(config["submissions"]), FOLDER)
+    supervise_jobs(FLAGS, Path(config["submissions"]))

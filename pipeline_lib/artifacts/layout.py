@@ -294,10 +294,6 @@ class Layout:
         """Return the path of a target's self-contained HTML report."""
         return self.root / "report" / f"{name}.html"
 
-    def slurm_logs(self) -> Path:
-        """Return the folder with SLURM's own log of each job."""
-        return self.root / "logs" / "slurm"
-
     def log(self, *parts: str) -> Path:
         """Return a job's log file."""
         return self.root / "logs" / Path(*parts[:-1]) / f"{parts[-1]}.log"

@@ -72,7 +72,6 @@ def train_on_a_sample(lab: Lab) -> None:
     assert len(list(lab.output.glob("motion/*/*/*/*.h5"))) == 1 and (lab.output / STUDENT).is_file()
     for job in slurm.job_ids(outcome.text):
         assert "gpu" not in subprocess.check_output(["squeue", "-h", "-t", "all", "-j", job, "-o", "%b"], text=True)
-        assert (lab.output / f"logs/slurm/{job}.log").stat().st_size
 
     train.to_csv(paths[0], index=False)
     validation.to_csv(paths[1], index=False)

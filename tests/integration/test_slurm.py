@@ -118,8 +118,6 @@ def test_stages_and_two_task_training_run_through_slurm(trained: tuple[Project, 
     log = project.log("train", "baseline_demo", "1-0")
     assert re.search(r"2 clips\D+2 processes\D+1 accumulated", log)
     assert slurm.nodes_of(slurm.job_ids(text)[-1]) == num_nodes()
-    # SLURM's own logs are stored in the output root.
-    assert list((project.output / "logs/slurm").rglob("*.log"))
     # Changing the number of tasks does not trigger retraining.
     slurm.site_profile(project)
     assert not slurm.succeed(project, WEIGHTS).jobs

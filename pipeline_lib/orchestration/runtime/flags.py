@@ -110,7 +110,6 @@ class Flags:
         asks_for_details: Whether an option such as ``--printshellcmds`` asks for more of Snakemake's own output.
         is_local: Whether the jobs are known to run on this machine rather than on a cluster.
         executor: The name of Snakemake's executor.
-        has_slurm_logdir: Whether ``--slurm-logdir`` is given.
         profile: The file of the profile that ``--profile`` names, if it can be found.
         cores: The number of ``--cores``, or None if it is not given. On one machine, ``all`` is None too.
         resources: The resources that the profiles or the command line give each rule.
@@ -130,7 +129,6 @@ class Flags:
     asks_for_details: bool = False
     is_local: bool = False
     executor: str = "local"
-    has_slurm_logdir: bool = False
     profile: Path | None = None
     cores: int | None = None
     resources: ClusterResources = field(default_factory=ClusterResources, hash=False)
@@ -215,7 +213,6 @@ def read_flags(argv: Sequence[str]) -> Flags:
         asks_for_details=not {"-p", "--printshellcmds", "--verbose", "--debug-dag"}.isdisjoint(separate_words),
         is_local=options.executor == "local" and not has_unread_profile,
         executor=submission_options.get("executor") or "local",
-        has_slurm_logdir=bool(submission_options.get("slurm_logdir")),
         profile=profile_file,
         cores=int(options.cores) if str(options.cores).isdigit() else None,
         resources=ClusterResources.parse(submission_options),
@@ -233,7 +230,6 @@ def _submission_options(words: Sequence[str]) -> tuple[dict[str, Any], dict[str,
     parser.add_argument("--profile", action="append", default=None)
     parser.add_argument("--workflow-profile", default=None)
     parser.add_argument("--executor", "-e")
-    parser.add_argument("--slurm-logdir")
     parser.add_argument("--max-threads", type=int)
     for section in _SECTIONS:
         parser.add_argument(_option_name(section), nargs="*")

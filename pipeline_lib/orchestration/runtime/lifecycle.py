@@ -171,7 +171,7 @@ class Invocation:
             return
         self._outcome = ""
         layout = self.plan.layout
-        supervise_jobs(self.flags, submissions_file(layout, self.reruns.invocation_id), layout.slurm_logs())
+        supervise_jobs(self.flags, submissions_file(layout, self.reruns.invocation_id))
         if self.flags.submits_jobs:
             check_requests(self.reruns)
         self._preflight.check()

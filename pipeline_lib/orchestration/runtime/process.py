@@ -14,7 +14,7 @@ from pipeline_lib.orchestration.runtime.interrupts import (
     interrupt_with_watcher,
 )
 from pipeline_lib.orchestration.runtime.slurm import cancel_jobs, prepare_slurm
-from pipeline_lib.orchestration.runtime.slurm_commands import LOG_FOLDER, SUBMISSIONS_FILE, read_submissions
+from pipeline_lib.orchestration.runtime.slurm_commands import SUBMISSIONS_FILE, read_submissions
 from pipeline_lib.orchestration.runtime.slurm_queue import QueueWatcher
 
 
@@ -47,13 +47,12 @@ def prepare_process(launchers: Path | None = None, local_disk: str | None = None
     prepare_slurm(local_disk)
 
 
-def supervise_jobs(flags: Flags, submissions: Path, logs: Path) -> None:
+def supervise_jobs(flags: Flags, submissions: Path) -> None:
     """Make the jobs stop together with Snakemake, and report why SLURM keeps them waiting. Call this in ``onstart``.
 
     Args:
         flags: Snakemake's options.
         submissions: The file in which to record the SLURM jobs.
-        logs: The folder for SLURM's own logs, unless the user has named one.
     """
     prepare_slurm()
     end_jobs_on_interrupt()
@@ -64,8 +63,6 @@ def supervise_jobs(flags: Flags, submissions: Path, logs: Path) -> None:
     submissions = submissions.absolute()
     submissions.unlink(missing_ok=True)
     os.environ[SUBMISSIONS_FILE] = str(submissions)
-    if not flags.has_slurm_logdir:
-        os.environ[LOG_FOLDER] = str(logs.absolute())
 
     watcher = QueueWatcher(submissions, log_message)
     watcher.start()

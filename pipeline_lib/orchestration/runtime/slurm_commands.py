@@ -7,7 +7,6 @@ standard library, because it starts for every call. It makes up for these limita
 - A status query that fails makes the executor forget all active jobs, and the run then hangs.
 - The executor waits forever for a preempted job that is not requeued, and for a job that ``squeue`` no longer lists.
 - It records nowhere which SLURM job belongs to which of Snakemake's jobs.
-- It takes the folder of SLURM's logs from the profile, which does not know the output folder.
 """
 
 import json
@@ -28,8 +27,6 @@ from typing import NoReturn
 
 SUBMISSIONS_FILE = "FLOWDISTILL_SUBMISSIONS_FILE"
 """The environment variable that names the file in which ``sbatch`` records the submissions of an invocation."""
-LOG_FOLDER = "FLOWDISTILL_SLURM_LOGS"
-"""The environment variable that names the folder for SLURM's logs, if it is not the executor's."""
 WRAPPERS_FOLDER = "slurm_wrappers"
 
 # The trainer saves a checkpoint when it receives this signal, two minutes before the time limit.
@@ -153,7 +150,6 @@ def _submit(arguments: list[str]) -> Result:
     arguments[arguments.index("--comment") + 1] = submission.comment
     if not any(word.startswith("--signal") for word in arguments):
         arguments.insert(0, _CHECKPOINT_SIGNAL)
-    moved_log = _move_log(arguments)
 
     def attempt() -> Result:
         nonlocal submission
@@ -174,23 +170,7 @@ def _submit(arguments: list[str]) -> Result:
     # Some sites print a banner around the ID.
     job = re.search(r"^(\d+)(;\S+)?$", result.stdout, re.MULTILINE)
     replace(submission, job_id=job[0] if job else "", error="").record()
-    if job and moved_log:
-        # The executor names this file in its messages, and shows it if the job fails.
-        with suppress(OSError):
-            moved_log.with_name(f"{job[1]}.log").symlink_to(Path(os.environ[LOG_FOLDER], f"{job[1]}.log"))
     return result
-
-
-def _move_log(arguments: list[str]) -> Path | None:
-    """Point the option ``--output`` to the invocation's folder for logs, if any, and return its previous value."""
-    if LOG_FOLDER not in os.environ or "--output" not in arguments:
-        return None
-    folder = os.environ[LOG_FOLDER]
-    Path(folder).mkdir(parents=True, exist_ok=True)
-    previous = Path(_option(arguments, "--output"))
-    # SLURM replaces patterns such as %j anywhere in the path.
-    arguments[arguments.index("--output") + 1] = str(Path(folder.replace("%", "%%"), previous.name))
-    return previous
 
 
 def _find_job(submission: Submission) -> Result | None:

@@ -11,7 +11,6 @@ import pytest
 
 from pipeline_lib.orchestration.runtime.slurm import prepare_slurm
 from pipeline_lib.orchestration.runtime.slurm_commands import (
-    LOG_FOLDER,
     SUBMISSIONS_FILE,
     Submission,
     patience_seconds,
@@ -95,13 +94,6 @@ def test_a_wrapper_stops_waiting_when_snakemake_is_gone(install) -> None:
 def test_every_job_gets_one_checkpoint_signal(install, option: str, signal: str) -> None:
     install(sbatch='echo "$@"')
     assert [word for word in output(*SBATCH, option) if word.startswith("--signal")] == [signal]
-
-
-def test_the_log_goes_to_the_output_folder_and_the_executor_still_finds_it(install, tmp_path, monkeypatch) -> None:
-    monkeypatch.setenv(LOG_FOLDER, str(tmp_path / "logs"))
-    install(sbatch='log="${@: -1}"; echo started > "${log/\\%j/17}"; echo 17')
-    output(*SBATCH, "--output", "%j.log")
-    assert Path("logs/17.log").read_text() == Path("17.log").read_text() == "started\n"
 
 
 def test_only_jobs_that_have_left_the_queue_count_as_canceled(install) -> None:
