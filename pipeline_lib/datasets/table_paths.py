@@ -158,12 +158,6 @@ class TableIndex(FileIndex):
                 )
         raise_bad_rows(problems)
 
-    def outside_roots(self, names: Sequence[str]) -> list[Path]:
-        """Return the absolute paths of the videos that exist where their table says, but below none of the roots."""
-        roots = [Path(root).resolve() for root in self.roots]
-        paths = filter(None, map(self._on_disk, names))
-        return [path for path in paths if not any(map(path.is_relative_to, roots))]
-
     def _on_disk(self, name: str) -> Path | None:
         """Return the existing path that a name leads to from a table, with its folder resolved."""
         for base in self.bases:

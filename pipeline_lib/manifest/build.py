@@ -63,7 +63,6 @@ from pipeline_lib.manifest.steps import (
     group_and_split,
     manifest_columns,
     match_files,
-    outside_findings,
     probe_all,
     rejection_reasons,
     resolve_segments,
@@ -254,7 +253,7 @@ def check_videos(
     probes = dict.fromkeys((video.path for video in videos), Probe()) | probed
     videos = resolve_segments(videos, probes)
     usable = {video.id for video in videos} - rejection_reasons(videos, probes, dataset).keys()
-    mismatches = outside_findings(videos, index) + cross_check(listing, videos, usable, probes, index, dataset)
+    mismatches = cross_check(listing, videos, usable, probes, index, dataset)
 
     videos, origin, findings = split(videos, probes)
     is_flip_safe = False
@@ -270,7 +269,7 @@ def check_videos(
     accepted = [video for video in videos if video.id not in reasons]
     columns = manifest_columns(videos, probes, reasons, dataset)
     unit = sample_unit(listing.videos, dataset)
-    unmatched = [finding for finding in mismatches if finding.check in ("outside_folders", "unlisted_files")]
+    unmatched = [finding for finding in mismatches if finding.check == "unlisted_files"]
     check_fraction(name, dataset, columns, unit, index.about(), unmatched)
 
     row_findings = manifest_findings(columns, dataset.num_splits, dataset.has_boxes, origin, unit, listing.skipped)

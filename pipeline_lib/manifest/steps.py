@@ -34,7 +34,6 @@ from pipeline_lib.datasets.table_paths import TableIndex
 from pipeline_lib.manifest.findings import SplitOrigin, held_out_sizes, sample_unit
 from pipeline_lib.manifest.groups import Grouping, group_videos
 from pipeline_lib.utils.errors import UserError, counted, first_few
-from pipeline_lib.utils.platforms import shell_command
 from pipeline_lib.video.content import printable
 from pipeline_lib.video.ffmpeg import SOURCE_KEYS
 from pipeline_lib.video.flow_folders import FRAMES, flow_digest, is_same_rate, list_outputs, recorded_fps
@@ -194,21 +193,6 @@ def check_recorded_rates(name: str, videos: Iterable[ListedVideo], dataset: Data
             f"{first_few(wrong)}. Set it to their rate. If their rates differ, write all folders again with "
             f"`--fps {dataset.fps:g} --frames --overwrite`."
         )
-
-
-def outside_findings(videos: Sequence[ListedVideo], index: FileIndex) -> list[Finding]:
-    """Warn if videos count as missing only because they lie outside the searched folders."""
-    # The segments of one file count once.
-    missing = list(dict.fromkeys(video.names[0] for video in videos if not video.path and not video.reason))
-    outside = index.outside_roots(missing) if isinstance(index, TableIndex) else []
-    if not outside:
-        return []
-
-    folder = os.path.commonpath([path.parent for path in outside if path.anchor == outside[0].anchor])
-    found = f"The searched folders leave out {counted(len(outside), 'existing video')}, such as {outside[0]}."
-    option = shell_command(["--videos", folder])
-    advice = f"Add their folder to the dataset's `videos`, or pass `{option}` if it holds all the videos."
-    return [Finding("outside_folders", "warning", printable(found), 0, "They count as missing.", printable(advice))]
 
 
 def filter_findings(settings: Filter, columns: Mapping[str, list[Any]]) -> list[Finding]:

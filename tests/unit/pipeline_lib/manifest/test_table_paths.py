@@ -1,6 +1,5 @@
-"""Test that a video which exists where its table says is either found, or refused with advice that works."""
+"""Test that a video which exists where its table says is either found, or reported as missing."""
 
-import re
 import shutil
 from pathlib import Path
 
@@ -43,28 +42,6 @@ def test_the_table_and_the_configuration_may_spell_a_folder_differently(folder: 
     assert_found_in(folder.format(tmp_path))
 
 
-def test_the_advice_on_videos_outside_the_searched_folders_works() -> None:
-    with pytest.raises(UserError, match="--videos") as caught:
+def test_videos_outside_the_searched_folders_are_missing() -> None:
+    with pytest.raises(UserError, match=r"(?s)2 × missing.*Looked in tables"):
         assert_found_in("tables")
-    (folder,) = re.findall(r"--videos ([^`]+)`", str(caught.value))
-    assert_found_in(folder)
-
-
-def test_another_folder_is_not_suggested_for_deleted_videos() -> None:
-    for label in LABELS:
-        Path(f"clips/{label}/a.mp4").unlink()
-
-    with pytest.raises(UserError, match="missing") as caught:
-        assert_found_in("tables")
-    assert "--videos" not in str(caught.value)
-
-
-def test_another_folder_is_not_suggested_for_files_with_an_unknown_suffix() -> None:
-    for label in LABELS:
-        Path(f"clips/{label}/a.mp4").rename(f"clips/{label}/a.unknown")
-    table = Path("tables/labels.csv")
-    table.write_text(table.read_text().replace(".mp4", ".unknown"))
-
-    with pytest.raises(UserError, match="missing") as caught:
-        assert_found_in("clips")
-    assert "--videos" not in str(caught.value)
