@@ -1,6 +1,5 @@
 """Check a manifest for leakage, misspelled classes, unusable videos, and labels that a flip would change."""
 
-import difflib
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
@@ -10,7 +9,6 @@ from typing import Any, Literal, NamedTuple
 import numpy as np
 
 from pipeline_lib.config.data import DatasetConfig
-from pipeline_lib.datasets.annotation_files import composed
 from pipeline_lib.datasets.schema import ACCEPTED, TEST, UNLABELED, Finding, ListedVideo, subset_columns
 from pipeline_lib.manifest.summarize import SPLIT, UNUSABLE, rows_by_reason, with_setting
 from pipeline_lib.utils.errors import counted, first_few
@@ -112,44 +110,20 @@ def check_flips(videos: Sequence[tuple[Sequence[str], str]]) -> tuple[bool, Find
 
 Columns = Mapping[str, Sequence[Any]]
 _LISTS = ("train", "validation")
-# Above this, pairwise fuzzy matching takes seconds.
-_MAX_COMPARED = 1000
 
 
-def _letters(name: str) -> str:
-    """Casefold a name and keep only its alphanumeric characters."""
-    return "".join(character for character in composed(name).casefold() if character.isalnum())
-
-
-def one_sided_classes(rows: Iterable[tuple[str, Sequence[str]]]) -> dict[str, dict[str, str]]:
+def one_sided_classes(rows: Iterable[tuple[str, Sequence[str]]]) -> dict[str, set[str]]:
     """Find the classes that have no video in train or none in validation, given each one's subset and labels.
 
     Returns:
-        Subset → class missing from it → most similar class that occurs only in that subset ("" if none is similar).
-            Empty if either subset has no videos.
+        Subset → classes missing from it. Empty if either subset has no videos.
     """
     classes: dict[str, set[str]] = defaultdict(set)
     for subset, labels in rows:
         classes[subset].update(labels)
     if not all(classes[subset] for subset in _LISTS):
         return {}
-    missing_by_subset = {}
-    for subset, other in (_LISTS, _LISTS[::-1]):
-        missing = sorted(classes[other] - classes[subset])
-        if missing:
-            missing_by_subset[subset] = _nearest(missing, sorted(classes[subset] - classes[other]))
-    return missing_by_subset
-
-
-def _nearest(names: Sequence[str], candidates: Sequence[str]) -> dict[str, str]:
-    by_letters = {_letters(name): name for name in candidates}
-    compared = list(by_letters) if max(len(names), len(candidates)) <= _MAX_COMPARED else []
-    closest = {}
-    for name in names:
-        letters = _letters(name)
-        close = [letters] if letters in by_letters else difflib.get_close_matches(letters, compared, 1, 0.8)
-        closest[name] = by_letters[close[0]] if close else ""
-    return closest
+    return {subset: classes[other] - classes[subset] for subset, other in (_LISTS, _LISTS[::-1])}
 
 
 def _accepted(columns: Columns, *names: str) -> Iterator[tuple[Any, ...]]:
@@ -165,21 +139,17 @@ def _class_findings(columns: Columns, num_splits: int, num_pooled: int, unit: st
         missing.pop("validation", None)
     where = " of a fold" if num_splits > 1 else ""
     for subset, effect in zip(_LISTS, ("learned", "evaluated"), strict=True):
-        nearest: dict[str, str] = {}
-        for missing in by_split:
-            nearest |= missing.get(subset, {})
-        if not nearest:
+        absent = {name for missing in by_split for name in missing.get(subset, ())}
+        if not absent:
             continue
-        misspelled = sorted(f"{name} (there is {other})" for name, other in nearest.items() if other)
-        unmatched = sorted(name for name, other in nearest.items() if not other)
         yield Finding(
             f"classes_without_{subset}",
             "warning",
             f"Some classes have no {unit} in the {subset} subset{where}.",
-            sum(not nearest.keys().isdisjoint(labels) for (labels,) in _accepted(columns, "labels")),
+            sum(not absent.isdisjoint(labels) for (labels,) in _accepted(columns, "labels")),
             f"They are kept, but cannot be {effect} there.",
-            "Check their spelling." if misspelled else f"Label them in {unit}s from more sources.",
-            first_few(misspelled + unmatched, 10),
+            f"Check their spelling or their numbers, or label them in {unit}s from more sources.",
+            first_few(sorted(absent), 10),
         )
 
 

@@ -125,28 +125,12 @@ def test_a_file_is_found_in_either_unicode_normalization_form(tmp_path: Path) ->
                 assert index.find(unicodedata.normalize(listed, name)) == str(path)
 
 
-def test_classes_missing_from_one_list_are_reported_with_the_closest_spelling() -> None:
-    rows = [("train", (label,)) for label in ("petting animal (not cat)", "abseiling", "run", "juggle balls", "sit")]
-    rows += [("validation", (label,)) for label in ("petting_animal_(not_cat)", "Abseiling", "run", "juggling balls")]
-    actual = one_sided_classes(rows)
-    assert actual == {
-        "train": {
-            "Abseiling": "abseiling",
-            "juggling balls": "juggle balls",
-            "petting_animal_(not_cat)": "petting animal (not cat)",
-        },
-        "validation": {
-            "abseiling": "Abseiling",
-            "juggle balls": "juggling balls",
-            "petting animal (not cat)": "petting_animal_(not_cat)",
-            "sit": "",
-        },
-    }
-    assert one_sided_classes(rows[:5]) == {}
-    assert one_sided_classes([("train", ("a",)), ("validation", ("a",)), ("", ("b",))]) == {}
-    many = [("train", (f"class {number}",)) for number in range(20000)]
-    many += [("validation", (f"Class_{number}",)) for number in range(20000)]
-    assert one_sided_classes(many)["train"]["Class_7"] == "class 7"
+def test_classes_missing_from_one_list_are_reported() -> None:
+    rows = [("train", (label,)) for label in ("abseiling", "run", "sit")]
+    rows += [("validation", (label,)) for label in ("Abseiling", "run")]
+    assert one_sided_classes(rows) == {"train": {"Abseiling"}, "validation": {"abseiling", "sit"}}
+    assert one_sided_classes(rows[:3]) == {}
+    assert not any(one_sided_classes([("train", ("a",)), ("validation", ("a",)), ("", ("b",))]).values())
 
 
 def _clip(path: Path, seconds: float = 2.0, container: str = "mp4") -> Path:
@@ -181,11 +165,11 @@ def test_variant_spellings_and_skipped_files_are_reported_by_the_manifest_and_it
     assert len(rows) == 5 and {row["status"] for row in rows.values()} == {"accepted"}
     assert rows["7"]["subset_1"] == "unlabeled"
     findings = {finding.check: finding for finding in read_findings(output)}
-    assert findings["classes_without_train"].examples == "Abseiling (there is abseiling)"
-    assert findings["classes_without_validation"].examples == "abseiling (there is Abseiling)"
+    assert findings["classes_without_train"].examples == "Abseiling"
+    assert findings["classes_without_validation"].examples == "abseiling"
     assert sorted(part[0] for part in findings["skipped_files"].examples.split("; ")) == ["1", "1", "1", "1"]
     for text in (capsys.readouterr().err, check_table(output)):
-        assert "Abseiling (there is abseiling)" in " ".join(text.split())
+        assert "'Abseiling' and 'abseiling'" in " ".join(text.split())
     assert "1 × suffix .dat" in " ".join(check_table(output).split())
 
 
