@@ -2,7 +2,6 @@
 
 import os
 import re
-from collections import Counter
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from functools import partial
 from pathlib import Path
@@ -289,8 +288,8 @@ def read_folder(dataset: DatasetConfig) -> Listing:
     """List the ``class/video.ext`` files under each video root.
 
     Subset directories (see :func:`class_folders`) define the subsets. Otherwise a fraction of each class is held out.
-    Videos directly in a root are unlabeled, as are all of them if it has no class directory. Other files are counted
-    as skipped.
+    Videos directly in a root are unlabeled, as are all of them if it has no class directory. Other files are
+    skipped.
     """
     videos: list[ListedVideo] = []
     names: dict[str, str] = {}
@@ -315,38 +314,32 @@ def read_folder(dataset: DatasetConfig) -> Listing:
         )
 
     notes = LabelNotes("a folder per class" if any(video.labels for video in videos) else "no labels")
-    skipped = _skipped(dataset.videos, {video.names[0] for video in videos}, notes)
-    return Listing(videos, {}, skipped=skipped, notes=notes)
+    _warn_of_other_files(dataset.videos, {video.names[0] for video in videos}, notes)
+    return Listing(videos, {}, notes=notes)
 
 
-def _skipped(roots: Sequence[str], chosen: set[str], notes: LabelNotes) -> dict[str, int]:
-    """Count the files under ``roots`` that are not ``chosen`` by reason, and warn about videos and labels among them.
+def _warn_of_other_files(roots: Sequence[str], chosen: set[str], notes: LabelNotes) -> None:
+    """Warn about the files under ``roots`` that are not ``chosen``, but may be videos or labels.
 
     Raises:
         UserError: If a file belongs to an annotation tool, since the folders are then unlikely to be classes.
     """
-    counts: Counter[str] = Counter()
     for root in roots:
         for name in user_files(root):
             if name in chosen:
                 continue
             file = as_path(root) / name
             refuse_project_file(file)
-            suffix = printable(split_suffix(name)[1])
+            suffix = split_suffix(name)[1]
             if suffix in VIDEO_SUFFIXES:
-                counts["not directly in a class folder"] += 1
                 notes.warn("Videos that are not directly in a class folder are left out: {}.", printable(name))
-                continue
-
-            counts[f"suffix {suffix}" if suffix else "no suffix"] += 1
-            if _is_split_list(file):
+            elif _is_split_list(file):
                 notes.warn(_UNUSED_LISTS, printable(str(file)))
             elif suffix in (".csv", ".tsv", ".json"):
                 message = "Only the names of the folders are labels. To use a table such as {}, pass it instead."
                 notes.warn(message, printable(str(file)))
             elif suffix not in KNOWN_SUFFIXES:
                 notes.warn(UNKNOWN_FILES, printable(name))
-    return dict(sorted(counts.items()))
 
 
 # Directory (may contain spaces), frame count and labels.

@@ -124,7 +124,6 @@ class Listing:
         classes: Official class list, or None to use the labels that occur.
         keyframes: Keyframes in addition to those implied by ``boxes``.
         counts_frames: Whether ``time`` is a frame index instead of seconds.
-        skipped: Number of ignored files in the video directories, by reason.
         drawn: Ids of the videos that are split automatically. Their subsets are final only in the manifest.
         knows_sources: Whether videos without a common ``group`` are known to come from different source videos.
         has_negatives: Whether a video without labels shows none of the classes, instead of lacking its label.
@@ -137,7 +136,6 @@ class Listing:
     boxes: list[Box] = field(default_factory=list)
     keyframes: list[Keyframe] = field(default_factory=list)
     counts_frames: bool = False
-    skipped: dict[str, int] = field(default_factory=dict)
     drawn: set[str] = field(default_factory=set)
     notes: LabelNotes = field(default_factory=LabelNotes)
     knows_sources: bool = False

@@ -272,7 +272,7 @@ def check_videos(
     unmatched = [finding for finding in mismatches if finding.check == "unlisted_files"]
     check_fraction(name, dataset, columns, unit, index.about(), unmatched)
 
-    row_findings = manifest_findings(columns, dataset.num_splits, dataset.has_boxes, origin, unit, listing.skipped)
+    row_findings = manifest_findings(columns, dataset.num_splits, dataset.has_boxes, origin, unit)
     findings += label_findings + filter_findings(dataset.filter, columns) + mismatches
     findings = with_unit(row_findings + findings, unit)
     # The segments of a file share its footage, so they count as one video here.

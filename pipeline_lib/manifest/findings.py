@@ -337,12 +337,7 @@ ROW_CHECKS = (SPLIT, "classes_without_train", "classes_without_validation", "sev
 
 
 def manifest_findings(
-    columns: Columns,
-    num_splits: int,
-    expects_several: bool,
-    origin: SplitOrigin,
-    unit: str,
-    skipped: Mapping[str, int] | None = None,
+    columns: Columns, num_splits: int, expects_several: bool, origin: SplitOrigin, unit: str
 ) -> list[Finding]:
     """Check the split, the classes and the rejections, which needs only the manifest's columns.
 
@@ -352,7 +347,6 @@ def manifest_findings(
         expects_several: Whether a video may have several labels without a warning.
         origin: How the split was made.
         unit: What to call a row (:func:`sample_unit`).
-        skipped: Number of ignored files in the video folders, by reason.
     """
     findings = [_split_finding(columns, num_splits, origin, unit)]
     findings += _class_findings(columns, num_splits, origin.num_pooled, unit)
@@ -386,10 +380,4 @@ def manifest_findings(
         message = f"Some {unit}s are missing or unusable."
         num_videos = sum(map(len, unusable.values()))
         findings.append(Finding(UNUSABLE, "warning", message, num_videos, "They are left out.", examples=examples))
-
-    if skipped:
-        message = f"Ignoring {counted(sum(skipped.values()), 'other file')} in the video folders."
-        examples = first_few((f"{count} × {reason}" for reason, count in skipped.items()), 10)
-        advice = "If they are videos, put them directly into a class folder or list them in a CSV."
-        findings.append(Finding("skipped_files", "info", message, 0, "", advice, examples))
     return findings

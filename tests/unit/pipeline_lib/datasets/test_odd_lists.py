@@ -167,10 +167,9 @@ def test_variant_spellings_and_skipped_files_are_reported_by_the_manifest_and_it
     findings = {finding.check: finding for finding in read_findings(output)}
     assert findings["classes_without_train"].examples == "Abseiling"
     assert findings["classes_without_validation"].examples == "abseiling"
-    assert sorted(part[0] for part in findings["skipped_files"].examples.split("; ")) == ["1", "1", "1", "1"]
     for text in (capsys.readouterr().err, check_table(output)):
         assert "'Abseiling' and 'abseiling'" in " ".join(text.split())
-    assert "1 × suffix .dat" in " ".join(check_table(output).split())
+    assert all(name in check_table(output) for name in ("person01/5.mp4", "run/6.dat", "train/list"))
 
 
 def test_a_video_with_segments_in_both_subsets_is_reported(tmp_path: Path) -> None:
