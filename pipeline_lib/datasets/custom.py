@@ -112,7 +112,7 @@ def read_table(dataset: DatasetConfig) -> Listing:
         videos += rows
 
     are_numbers = any(map(is_numbered_list, paths.values()))
-    videos, class_names = name_classes(videos, dataset, notes, are_numbers)
+    videos, class_names = name_classes(videos, dataset, are_numbers)
     if are_numbers and class_names is None:
         videos = name_by_folders(videos)
     classes.check((label for video in videos for label in video.labels), notes)
@@ -366,9 +366,8 @@ def read_rawframes(dataset: DatasetConfig) -> Listing:
         subsets = in_all_splits(subset_for_key(key, paths), dataset)
         matches = match_lines(path, _LINE, "'folder total_frames label'")
         videos += [_listed(match, subsets) for _, match in matches]
-    notes = LabelNotes()
-    videos, classes = name_classes(videos, dataset, notes, are_numbers=True)
-    return Listing(videos, all_sources(dataset), classes, notes=notes)
+    videos, classes = name_classes(videos, dataset, are_numbers=True)
+    return Listing(videos, all_sources(dataset), classes)
 
 
 def _listed(match: re.Match[str], subsets: tuple[str, ...]) -> ListedVideo:

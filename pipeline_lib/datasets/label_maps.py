@@ -2,7 +2,7 @@
 
 import re
 from collections import Counter
-from collections.abc import Mapping, Sequence, Set
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import TypeAlias
 
@@ -15,7 +15,7 @@ from pipeline_lib.datasets.annotation_files import (
     composed,
     read_lines,
 )
-from pipeline_lib.datasets.schema import LabelNotes, ListedVideo
+from pipeline_lib.datasets.schema import ListedVideo
 from pipeline_lib.utils.errors import UserError, first_few
 from pipeline_lib.utils.safe_load import parse_json
 
@@ -130,37 +130,30 @@ def _check_single_column(names: Sequence[str]) -> None:
             raise ValueError("it has more columns than a name and a number")
 
 
-def _read_class_names(path: Path, labels: Set[str], notes: LabelNotes) -> dict[str, str]:
-    """Read a label map, and add the ID to each name that several classes have, provided that ``labels`` has all IDs."""
+def _read_class_names(path: Path) -> dict[str, str]:
+    """Read a label map, and raise ``UserError`` if several of its classes have the same name."""
     names = read_label_map(path)
     repeated = [name for name, count in Counter(names.values()).items() if count > 1]
-    if not repeated:
-        return names
-
-    # FineGym has two classes of one name. A line that is repeated by mistake leaves the last number unused.
-    if not names.keys() <= labels:
+    if repeated:
         raise UserError(f"{path} lists some classes more than once: {first_few(repeated)}. Give each its own name.")
-    renamed = {id: f"{name} ({id})" for id, name in names.items() if name in repeated}
-    notes.warn("Some classes share a name in the class list, and now include their number: {}.", *renamed.values())
-    return names | renamed
+    return names
 
 
 def class_list(dataset: DatasetConfig) -> list[str] | None:
     """Return the class names in ``annotations.labels`` in the order of their numbers, or None if it is not set."""
     if not dataset.annotations.get(CLASS_LIST):
         return None
-    return list(_read_class_names(annotation(dataset, CLASS_LIST), set(), LabelNotes()).values())
+    return list(_read_class_names(annotation(dataset, CLASS_LIST)).values())
 
 
 def name_classes(
-    videos: Sequence[ListedVideo], dataset: DatasetConfig, notes: LabelNotes, are_numbers: bool
+    videos: Sequence[ListedVideo], dataset: DatasetConfig, are_numbers: bool
 ) -> tuple[list[ListedVideo], list[str] | None]:
     """Replace class numbers with the names in ``annotations.labels``.
 
     Args:
         videos: The videos, with their labels as they were listed.
         dataset: The dataset.
-        notes: Receives warnings.
         are_numbers: Whether the format has class numbers. Otherwise a label that is a class's name stays as it is.
 
     Returns:
@@ -174,7 +167,7 @@ def name_classes(
         return list(videos), None
     path = annotation(dataset, CLASS_LIST)
     labels = {label for video in videos for label in video.labels}
-    names = _read_class_names(path, labels, notes)
+    names = _read_class_names(path)
     classes = list(names.values())
     if not are_numbers and not labels.isdisjoint(classes):
         return list(videos), classes

@@ -55,9 +55,8 @@ def read_sports1m(dataset: DatasetConfig) -> Listing:
     for key in _LISTS:
         for _, match in match_lines(annotation(dataset, key), _LINE, "a YouTube URL and label numbers"):
             videos.append(_named_by_id(match[1], key, *(str(int(word)) for word in match[2].split(","))))
-    notes = LabelNotes()
-    videos, classes = name_classes(videos, dataset, notes, are_numbers=True)
-    return Listing(videos, all_sources(dataset), classes, notes=notes, knows_sources=True)
+    videos, classes = name_classes(videos, dataset, are_numbers=True)
+    return Listing(videos, all_sources(dataset), classes, knows_sources=True)
 
 
 def _segment(key: str, youtube_id: str, start: float, end: float, label: str, split: str) -> ListedVideo:
@@ -138,7 +137,7 @@ def read_kinetics(dataset: DatasetConfig) -> Listing:
             videos += parse_rows(path, columns, partial(_csv_segment, key, notes))
 
     are_numbers = any(map(is_numbered_list, annotation_paths(dataset).values()))
-    videos, classes = name_classes(videos, dataset, notes, are_numbers)
+    videos, classes = name_classes(videos, dataset, are_numbers)
     if are_numbers and classes is None:
         videos = name_by_folders(videos)
     return Listing(_group_by_youtube_id(videos), all_sources(dataset), classes, notes=notes, knows_sources=True)

@@ -84,8 +84,7 @@ def test_lists_use_the_numbers_of_the_map(tmp_path: Path, format: str, line: str
         return labels_of(tmp_path, listed, label_map, format=format)
 
     assert labels("1329", "3 Yoga\n1 Archery\n2 Golf") == [("Archery",), ("Yoga",), ("Golf",)]
-    assert labels("012", "leap\nturn\nleap") == [("leap (0)",), ("turn",), ("leap (2)",)]
-    for numbers, label_map in [("01", "1 Archery\n2 Golf"), ("12", "Archery\nGolf"), ("01", "leap\nleap\nturn")]:
+    for numbers, label_map in [("01", "1 Archery\n2 Golf"), ("12", "Archery\nGolf"), ("012", "leap\nleap\nturn")]:
         with pytest.raises(UserError, match=r"map\.txt"):
             labels(numbers, label_map)
 
