@@ -338,14 +338,6 @@ def read_listing(dataset: DatasetConfig) -> Listing:
     read = pkgutil.resolve_name(format.importer or "")
     try:
         listing: Listing = read(dataset)
-    except UserError as error:
-        numbered = list(filter(is_numbered_list, annotation_paths(dataset).values()))
-        if not numbered or dataset.format in ("table", "kinetics"):
-            raise
-        raise UserError(
-            f"{numbered[0]} is a video list of PySlowFast or MMAction2, which the format {dataset.format} cannot read. "
-            f"Set the dataset's `format` to table ({DOCUMENT})."
-        ) from error
     except (OSError, UnicodeDecodeError, csv.Error) as error:
         files = ", ".join(str(path) for path in dataset.annotations.values() if path)
         raise UserError(
