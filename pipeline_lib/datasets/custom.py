@@ -61,12 +61,6 @@ _UNUSED_LISTS = (
 
 def in_all_splits(subset: str, dataset: DatasetConfig) -> tuple[str, ...]:
     """Repeat ``subset`` for every split. An empty subset gives (), which means that the split is automatic."""
-    if dataset.num_splits > 1 and subset in ("validation", TEST):
-        raise UserError(
-            f"the dataset has its own {subset} subset, so all {dataset.num_splits} splits (num_splits) would hold out "
-            "the same videos. Set `num_splits: 1` to use that subset. To cross-validate instead, list all videos "
-            "without subsets, in one table or in one folder per class."
-        )
     return (subset,) * dataset.num_splits if subset else ()
 
 
