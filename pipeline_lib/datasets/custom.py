@@ -29,7 +29,6 @@ from pipeline_lib.datasets.label_tables import (
     LabelTable,
     parse_span,
     parse_subset,
-    refuse_project_file,
     split_labels,
 )
 from pipeline_lib.datasets.matching import (
@@ -313,17 +312,12 @@ def read_folder(dataset: DatasetConfig) -> Listing:
 
 
 def _warn_of_other_files(roots: Sequence[str], chosen: set[str], notes: LabelNotes) -> None:
-    """Warn about the files under ``roots`` that are not ``chosen``, but may be videos or labels.
-
-    Raises:
-        UserError: If a file belongs to an annotation tool, since the folders are then unlikely to be classes.
-    """
+    """Warn about the files under ``roots`` that are not ``chosen``, but may be videos or labels."""
     for root in roots:
         for name in user_files(root):
             if name in chosen:
                 continue
             file = as_path(root) / name
-            refuse_project_file(file)
             suffix = split_suffix(name)[1]
             if suffix in VIDEO_SUFFIXES:
                 notes.warn("Videos that are not directly in a class folder are left out: {}.", printable(name))

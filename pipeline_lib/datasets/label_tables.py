@@ -38,21 +38,12 @@ _ABSENT = {"0", "0.0", "false", "no"}
 # Spreadsheets, R and pandas write an empty cell in these ways.
 _NOT_AVAILABLE = {"", "na", "nan", "n/a"}
 _UNSCORED = {"-1", "-1.0", "?"}
-_TOOLS_BY_SUFFIX = {".boris": "BORIS", ".boris.gz": "BORIS", ".eaf": "ELAN"}
 _TOOLS_BY_COLUMN = {"observation id": "BORIS", "lead_time": "Label Studio"}
 _CONVERT = "Convert the labels to a CSV with the columns path,label,start,end, as docs/labels.md shows."
 
 
-def refuse_project_file(path: str | Path) -> None:
-    """Raise ``UserError`` if a file belongs to an annotation tool, which is recognized by its suffix."""
-    for suffix, tool in _TOOLS_BY_SUFFIX.items():
-        if str(path).lower().endswith(suffix):
-            raise UserError(f"{path} is a file of {tool}, which flowdistill does not read. {_CONVERT}")
-
-
 def _read_own_header(path: Path) -> list[str]:
-    """Return the column names of a table, and refuse the files of annotation tools, whose labels would be misread."""
-    refuse_project_file(path)
+    """Return the column names of a table, and refuse the exports of annotation tools, whose labels would be misread."""
     if path.suffix.lower() == ".json":
         raise UserError(f"{path}: JSON files, such as the exports of Label Studio, are not read. {_CONVERT}")
 

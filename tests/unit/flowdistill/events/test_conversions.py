@@ -99,10 +99,8 @@ def test_boris_times_count_from_the_offset() -> None:
         convert("boris.csv", "BORIS")
 
 
-@pytest.mark.parametrize(
-    ("name", "tool"), [("a.boris", "BORIS"), ("a.boris.gz", "BORIS"), ("a.EAF", "ELAN"), ("a.json", "Label Studio")]
-)
-def test_the_project_file_of_a_tool_is_refused(name: str, tool: str) -> None:
+@pytest.mark.parametrize("name", ["a.boris", "a.boris.gz", "a.EAF", "a.json"])
+def test_the_project_file_of_a_tool_is_refused(name: str) -> None:
     Path(name).write_text("{}")
-    with pytest.raises(UserError, match=rf"{tool}.*docs/labels\.md"):
+    with pytest.raises(UserError, match=r"docs/labels\.md"):
         read_events(name)

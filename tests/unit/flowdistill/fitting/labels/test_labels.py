@@ -140,9 +140,8 @@ def test_a_table_in_a_folder_is_never_read_but_always_mentioned(tmp_path: Path) 
     assert re.findall(r"\w+\.csv", summary(tmp_path)["Warning"]) == ["labels.csv"]
 
 
-def test_a_folder_with_the_files_of_a_labeling_tool_is_not_read_as_classes(tmp_path: Path) -> None:
-    with pytest.raises(UserError, match=r"a\.eaf.*ELAN"):
-        read(tree(tmp_path, "monday/a.mp4", "monday/a.eaf", "tuesday/b.mp4"))
+def test_the_file_of_a_labeling_tool_in_a_class_folder_is_mentioned(tmp_path: Path) -> None:
+    assert "a.eaf" in summary(tree(tmp_path, "monday/a.mp4", "monday/a.eaf", "tuesday/b.mp4"))["Warning"]
 
 
 @pytest.mark.slow
