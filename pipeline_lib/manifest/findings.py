@@ -10,7 +10,7 @@ import numpy as np
 
 from pipeline_lib.config.data import DatasetConfig
 from pipeline_lib.datasets.schema import ACCEPTED, TEST, UNLABELED, Finding, ListedVideo, subset_columns
-from pipeline_lib.manifest.summarize import SPLIT, UNUSABLE, rows_by_reason, with_setting
+from pipeline_lib.manifest.summarize import SPLIT, UNUSABLE, rows_by_reason
 from pipeline_lib.utils.errors import counted, first_few
 from pipeline_lib.video.probe import Probe
 from pipeline_lib.video.signatures import MIRROR_VIEWS, decode_signatures
@@ -375,7 +375,7 @@ def manifest_findings(
     unusable = rows_by_reason(columns["reason"])
     if unusable:
         examples = "; ".join(
-            f"{len(rows)} × {with_setting(code)}, such as {columns['id'][rows[0]]}" for code, rows in unusable.items()
+            f"{len(rows)} × {code}, such as {columns['id'][rows[0]]}" for code, rows in unusable.items()
         )
         message = f"Some {unit}s are missing or unusable."
         num_videos = sum(map(len, unusable.values()))

@@ -18,14 +18,6 @@ from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.suggestions import suggest
 from pipeline_lib.utils.text import inline_code, text_table
 
-_SETTINGS = {
-    "too short": "min_frames",
-    "too small": "min_short_side",
-    "damaged packet": "on_decode_error",
-    "clock gap": "on_decode_error",
-    "probing timed out": "probe_timeout_seconds",
-}
-
 
 def count_by_subset(columns: dict[str, list[Any]], num_splits: int) -> dict[str, dict[str, dict[str, int]]]:
     """Count the videos of a manifest as split → subset → status → count."""
@@ -39,20 +31,15 @@ def count_by_subset(columns: dict[str, list[Any]], num_splits: int) -> dict[str,
 
 
 def rows_by_reason(reasons: Iterable[str]) -> dict[str, list[int]]:
-    """Group the rows of the unusable videos by the category of their reason, such as ``too short``, sorted."""
+    """Group the rows of the unusable videos by the category of their reason, such as ``too short``, sorted.
+
+    The reasons are part of the manifest's digest, so they must not be reworded.
+    """
     rows = defaultdict(list)
     for row, reason in enumerate(reasons):
         if reason:
             rows[reason.partition(":")[0]].append(row)
     return dict(sorted(rows.items()))
-
-
-def with_setting(code: str) -> str:
-    """Return the category of a reason with the dataset's key that decides it, if one does.
-
-    The reasons themselves are part of the manifest's digest, so they must not be reworded.
-    """
-    return f"{code} (set by `{_SETTINGS[code]}`)" if code in _SETTINGS else code
 
 
 def check_fraction(
@@ -96,7 +83,7 @@ def check_fraction(
         return
 
     lines = [
-        f"  - {len(rows)} × {with_setting(code)}, e.g. {columns['id'][rows[-1]]}: {columns['reason'][rows[-1]]}"
+        f"  - {len(rows)} × {code}, e.g. {columns['id'][rows[-1]]}: {columns['reason'][rows[-1]]}"
         for code, rows in rows_by_reason(columns["reason"]).items()
     ]
     raise UserError(
