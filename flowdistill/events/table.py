@@ -2,7 +2,6 @@
 
 import itertools
 import os
-import statistics
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple
@@ -155,24 +154,13 @@ def _times_outside(rows: Iterable[_Row], duration: float) -> list[str]:
     return problems
 
 
-def _refuse_minutes(labeled: Iterable[tuple[Recording, Sequence[_Row]]]) -> None:
-    """Refuse times without a unit if they make more sense as minutes: brief events at the very start of each video."""
-    events = []
-    durations = []
+def _warn_of_minutes(labeled: Iterable[tuple[Recording, Sequence[_Row]]], notes: LabelNotes) -> None:
+    """Warn if times without a unit all lie at the very start of their videos, as times in minutes would."""
     for recording, rows in labeled:
         minutes = (1.05 * recording.duration + END_TOLERANCE_SECONDS) / 60
-        for row in rows:
-            if row.span and (row.has_unit or row.span.end > minutes):
-                return
-            if row.span and row.is_event:
-                events.append(row)
-                durations.append(row.span.end - row.span.start)
-    if events and statistics.median(durations) < 1:
-        raise UserError(
-            f"{events[0].origin}: all labels fall within the first 2% of their videos, so their times may not be "
-            "seconds. If they are, call the columns start_s and end_s, and pass `--columns start=start_s,end=end_s`. "
-            f"{UNITS_HINT}"
-        )
+        if any(row.span and (row.has_unit or row.span.end > minutes) for row in rows):
+            return
+    notes.warn(f"All labels fall within the first 2% of their videos, so their times may not be seconds. {UNITS_HINT}")
 
 
 def _only_value(rows: Sequence[_Row], role: str) -> str:
@@ -286,6 +274,6 @@ def read_events(table: LabelTable, classes: ClassMap, index: TableIndex, notes: 
             labeled.append((_recording(name, file, duration, file_rows, notes), file_rows))
     raise_bad_rows(problems)
 
-    _refuse_minutes(labeled)
+    _warn_of_minutes(labeled, notes)
     _warn_of_tails(labeled, notes)
     return [recording for recording, _ in labeled]

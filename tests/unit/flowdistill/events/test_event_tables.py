@@ -247,14 +247,16 @@ def test_times_need_one_unit_that_is_not_frames(video_folder: Path, start: str, 
         read(table, columns={"start": start, "end": end})
 
 
-def test_brief_events_at_the_very_start_are_suspected_to_be_in_minutes(video_folder: Path) -> None:
-    for rows in ("long,a,0.5,0.75 long,a,1.5,2.19", "long,annotated,0,2 long,a,1,1.5 short,,,"):
-        with pytest.raises(UserError, match="start=start_s,end=end_s"):
-            read(events_csv(video_folder, *rows.split()))
+def test_events_at_the_very_start_are_suspected_to_be_in_minutes(video_folder: Path) -> None:
+    def is_suspected(table: Path, **columns: str) -> bool:
+        return "may not be seconds" in summary(table, **columns).get("Warning", "")
+
+    for rows in ("long,a,0.5,0.75 long,a,1.5,2.19", "long,annotated,0,2 long,a,1,1.5 short,,,", "long,a,0.5,2"):
+        assert is_suspected(events_csv(video_folder, *rows.split()))
         table = write(video_folder / "a.csv", "path,label,start_s,end_s", *rows.split())
-        assert read(table, columns={"start": "start_s", "end": "end_s"}).recordings[0].events
-    for rows in ("long,a,0.5,1.5", "long,a,0.5,2", "long,a,2,2.22", "long,a,1,1.5 short,a,1,1.5"):
-        assert read(events_csv(video_folder, *rows.split())).recordings[0].events
+        assert not is_suspected(table, start="start_s", end="end_s")
+    for rows in ("long,a,2,2.22", "long,a,1,1.5 short,a,1,1.5"):
+        assert not is_suspected(events_csv(video_folder, *rows.split()))
 
 
 def test_only_repeated_overlapping_and_unwatched_events_get_a_warning(video_folder: Path) -> None:
