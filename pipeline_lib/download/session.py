@@ -30,12 +30,6 @@ class FailedError(OutcomeError):
     """Permanent failure. The message is logged as the cause, and later runs retry only on request."""
 
 
-class DeferredError(OutcomeError):
-    """Temporary failure, such as insufficient disk space. Other items continue and the next run retries."""
-
-    status = "left"
-
-
 class RefusedError(OutcomeError):
     """The site is blocking this client (rate limit or bot check). The item itself may be fine."""
 
@@ -94,12 +88,10 @@ class DownloadSession:
         disk = shutil.disk_usage(self.root)
         reserve = int(self.settings.min_free_gigabytes * 1e9)
         space_info = f"{disk.free / 1e9:.2f} GB are free, {reserve / 1e9:.2f} GB are kept free (`min_free_gigabytes`)"
-        if disk.free < reserve:
-            raise StoppedError(f"{self.root}: {space_info}. Free some space")
-        if num_bytes > disk.total - reserve:
+        if num_bytes > disk.total:
             raise FailedError(f"it claims {num_bytes} bytes, more than the whole disk of {self.root} can hold")
         if num_bytes > disk.free - reserve:
-            raise DeferredError(f"{num_bytes / 1e9:.2f} GB are needed, {space_info}. Free some space")
+            raise StoppedError(f"{self.root}: {num_bytes / 1e9:.2f} GB are needed, {space_info}. Free some space")
 
     def target_path(self, path: PurePosixPath) -> Path:
         """Return the absolute path for an item or archive member, creating its parent directory."""

@@ -389,7 +389,7 @@ def test_a_download_is_not_written_through_a_symlink(tmp_path):
     assert not list((tmp_path / "elsewhere").iterdir())
 
 
-def test_a_file_that_does_not_fit_is_postponed_without_blocking_the_others(tmp_path):
+def test_a_file_that_does_not_fit_stops_the_download_without_being_marked_as_failed(tmp_path):
     disk = shutil.disk_usage(tmp_path)
     resources = {
         "/big.mp4": Resource(CONTENT, claims=(disk.free + disk.total) // 2),
@@ -398,7 +398,7 @@ def test_a_file_that_does_not_fit_is_postponed_without_blocking_the_others(tmp_p
     }
     with loopback_server(resources) as server:
         download = settings(tmp_path, urls=url_list(tmp_path, server, *resources), workers=1)
-        with pytest.raises(UserError, match=r"2 of 3.*big\.mp4.* GB"):
+        with pytest.raises(UserError, match=r"0 of 3.* GB are needed"):
             fetch(tmp_path, download)
         resources["/big.mp4"].claims = None
         assert fetch(tmp_path, download)["done"] == 3
