@@ -31,6 +31,8 @@ from pipeline_lib.artifacts.layout import MANIFEST, Layout
 from pipeline_lib.artifacts.locks import artifact_lock
 from pipeline_lib.artifacts.provenance import artifact_digest
 from pipeline_lib.artifacts.tables import read_table
+from pipeline_lib.datasets.annotation_files import subsets_in_name
+from pipeline_lib.datasets.custom import UNUSED_LISTS
 from pipeline_lib.datasets.reserved_labels import BACKGROUND
 from pipeline_lib.datasets.schema import TEST
 from pipeline_lib.metrics.intervals import Interval, difference_of_videos
@@ -137,6 +139,9 @@ def evaluate(
             if (folder / PREDICTIONS).as_posix() in options.all_labels:
                 raise UserError(f"{folder / PREDICTIONS} would be overwritten. Choose a different --output.")
             labeled = scorer_type.read_labels(options)
+            if any(map(subsets_in_name, labeled.listing.sources.values())):
+                # The user has chosen the subset to score, so the lists of the others are not needed.
+                labeled.listing.notes.warnings.pop(UNUSED_LISTS, None)
             # These lines say what `fit` would train, which has no bearing on a given model.
             unused = ("Window", "Multi-label", *([] if labeled.has_held_out_set else ["Subsets"]))
             logger.info(f"{describe_labels(labeled, without=unused)}\n")

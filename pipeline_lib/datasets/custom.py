@@ -52,7 +52,7 @@ from pipeline_lib.video.content import printable
 
 # Charades lists a video's actions as `c092 11.90 21.20;c147 0.00 12.60`. Its classification task ignores the times.
 _CHARADES_TIMES = re.compile(r"(?<=^c\d{3})(?: +\d+(?:\.\d+)?){2}$")
-_UNUSED_LISTS = (
+UNUSED_LISTS = (
     "These lists are not used, so the split may differ from theirs: {}. To use them, pass one list per subset as the "
     "labels, as in `train.txt val.txt`."
 )
@@ -132,10 +132,13 @@ def _warn_of_other_lists(dataset: DatasetConfig, notes: LabelNotes) -> None:
     for folder in sorted(filter(lambda folder: folder.is_dir(), folders), key=str):
         for file in sorted(file for file in folder.iterdir() if _is_split_list(file)):
             if file.resolve() not in used:
-                notes.warn(_UNUSED_LISTS, printable(str(file)))
+                notes.warn(UNUSED_LISTS, printable(str(file)))
 
 
 def _is_split_list(file: Path) -> bool:
+    # `flowdistill evaluate` writes its predictions under this name, beside its report.
+    if file.name == "evaluation.csv" and file.with_suffix(".html").is_file():
+        return False
     return file.suffix.lower() in (".csv", ".tsv", ".txt") and not is_hidden(file.name) and bool(subsets_in_name(file))
 
 
@@ -322,7 +325,7 @@ def _warn_of_other_files(roots: Sequence[str], chosen: set[str], notes: LabelNot
             if suffix in VIDEO_SUFFIXES:
                 notes.warn("Videos that are not directly in a class folder are left out: {}.", printable(name))
             elif _is_split_list(file):
-                notes.warn(_UNUSED_LISTS, printable(str(file)))
+                notes.warn(UNUSED_LISTS, printable(str(file)))
             elif suffix in (".csv", ".tsv", ".json"):
                 message = "Only the names of the folders are labels. To use a table such as {}, pass it instead."
                 notes.warn(message, printable(str(file)))

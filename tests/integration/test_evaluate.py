@@ -2,6 +2,7 @@
 
 import json
 import shutil
+import warnings
 from pathlib import Path
 
 import numpy as np
@@ -73,8 +74,8 @@ def test_a_segment_is_trained_on_if_it_shares_frames_with_a_training_segment(pro
     whole = table.head(1).drop(columns=["start", "end"])
     cases = [(whole, True), (whole.assign(start=0.2, end=0.7), True), (whole.assign(start=0.4, end=0.8), False)]
     for labels, is_leaked in cases:
-        warnings = evaluate(model, labels, videos=project).warnings
-        assert any("trained on" in warning for warning in warnings) == is_leaked
+        problems = evaluate(model, labels, videos=project).warnings
+        assert any("trained on" in problem for problem in problems) == is_leaked
 
 
 def test_a_single_label_model_says_how_it_is_scored_on_multi_label_clips(project: Path, model: Predictor) -> None:
@@ -85,6 +86,18 @@ def test_a_single_label_model_says_how_it_is_scored_on_multi_label_clips(project
 
     result = evaluate(model, table.assign(label="rise"), videos=project)
     assert not any("multi-label" in warning for warning in result.warnings)
+
+
+def test_other_lists_are_named_only_if_no_subset_was_chosen(project: Path, model: Predictor, tmp_path: Path) -> None:
+    for name in ("train.csv", "test.csv", "labels.csv"):
+        (tmp_path / name).write_text(f"path,label\n{project}/clips/rise/rise06x.mp4,rise\n")
+
+    def names_other_lists(name: str) -> bool:
+        with warnings.catch_warnings(record=True, action="always") as issued:
+            evaluate(model, tmp_path / name)
+        return any("train.csv" in str(warning.message) for warning in issued)
+
+    assert names_other_lists("labels.csv") and not names_other_lists("test.csv")
 
 
 def test_classes_are_matched_by_name(project: Path, model: Predictor) -> None:

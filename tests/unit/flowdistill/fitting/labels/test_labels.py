@@ -132,6 +132,13 @@ def test_videos_outside_the_class_folders_are_unlabeled_or_reported(tmp_path: Pa
     assert [name in text["Warning"] for name in ("deep.mp4", "camera.seq", "notes.txt")] == [True, True, False]
 
 
+def test_the_output_of_evaluate_is_not_taken_for_a_list_of_a_split(tmp_path: Path) -> None:
+    table = clips_csv(tree(tmp_path, "evaluation.csv"), "path,label", "a.mp4,walk", "b.mp4,run")
+    assert "evaluation.csv" in summary(table)["Warning"]
+    tree(tmp_path, "evaluation.html")
+    assert "Warning" not in summary(table)
+
+
 def test_a_table_in_a_folder_is_never_read_but_always_mentioned(tmp_path: Path) -> None:
     tree(tmp_path, "videos/a.mp4", "labels.csv", "run/config.yaml", "run/held_out.csv")
     with pytest.raises(UserError, match=r"one class.*labels\.csv"):
