@@ -112,7 +112,7 @@ def predict(
     outputs: Annotated[
         list[Path] | None,
         common.output_option(
-            "Write the predictions to a .csv, .parquet or .json file. If the command is interrupted, run it again to "
+            "Write the predictions to a .csv or .parquet file. If the command is interrupted, run it again to "
             "resume. A stream is appended to a .csv file, and --boxes writes an .mp4 file. With --timeline, the option "
             "can be repeated, and the formats are .csv, .vtt and .html."
         ),
@@ -180,7 +180,7 @@ def _single_output(outputs: Sequence[Path], probabilities: Path | None, as_json:
     """Return the only output of a prediction that is not a timeline, if there is one."""
     if probabilities or len(outputs) > 1:
         raise UserError("--probabilities and a second --output need --timeline.")
-    common.reject_options("--output, because its file extension selects the format", json=outputs and as_json)
+    common.reject_options("--output, which is a table", json=outputs and as_json)
     return outputs[0] if outputs else None
 
 
@@ -199,7 +199,7 @@ def _classify(
         if profile:
             raise UserError("--profile needs --output.")
         return batch.print_results(batch.iterate_results(task, options, batch.expand_clips(videos)), as_json)
-    common.check_output(output, (".csv", ".parquet", ".json"))
+    common.check_output(output, (".csv", ".parquet"))
     return batch.write_results(task, options, batch.expand_clips(videos), output, profile)
 
 

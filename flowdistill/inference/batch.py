@@ -4,7 +4,7 @@ Each shard appends its results to a journal in a hidden folder next to the outpu
 divides the remaining videos into new shards. An interrupted run can therefore be resumed without losing finished
 videos, even if the list of videos has changed.
 
-The results are written as CSV, Parquet or JSON, one video at a time.
+The results are written as CSV or Parquet, one video at a time.
 """
 
 import csv
@@ -145,19 +145,9 @@ def _write_parquet(path: Path, results: Iterable[BatchRecord], columns: Sequence
         writer.write_table(pa.Table.from_pylist(rows, schema))
 
 
-def _write_json(path: Path, results: Iterable[BatchRecord], *_: object) -> None:
-    with open(path, "w", encoding="utf-8") as file:
-        file.write("[")
-        for number, result in enumerate(results):
-            file.write(",\n" if number else "\n")
-            file.write(result.to_json())
-        file.write("\n]\n")
-
-
 WRITERS: dict[str, Callable[[Path, Iterable[BatchRecord], Sequence[str], int], None]] = {
     ".csv": _write_csv,
     ".parquet": _write_parquet,
-    ".json": _write_json,
 }
 """The writer for each file suffix. Its arguments are the path, the results, the column names and the feature size."""
 

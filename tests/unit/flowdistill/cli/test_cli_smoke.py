@@ -134,7 +134,7 @@ CASES = {
     "list tables": Case("d3d_table2", prints="d3d_"),
     "list models": Case("r2d_18", prints="r2d_18"),
     "list plots": Case("", prints="class-accuracy"),
-    "predict": Case("rgb {video} --clips 1 --crops 3 -o predict.json", TRAINED, "predict.json"),
+    "predict": Case("rgb {video} --clips 1 --crops 3 -o predict.csv", TRAINED, "predict.csv"),
     "features": Case("rgb {video} -o features --stride 4", TRAINED, "features/*.npy"),
     "train": Case(RUN, TRAINED, "{weights}"),
     "evaluate": Case(f"rgb {CONFIG} --num-workers 0", EVALUATED, "{scores}"),

@@ -265,10 +265,9 @@ def test_a_non_utf8_file_name_does_not_affect_other_videos(videos: Path, tmp_pat
     layout = Layout(tmp_path / "output")
     make_run(layout, training_spec("baseline"))
     shutil.copy(videos / "a.mkv", os.fsencode(videos) + b"/caf\xe9.mkv")
-    for name in ("out.csv", "out.json"):
-        main(["predict", "baseline", str(videos), *common(layout.root), "--output", str(tmp_path / name)])
-        written = (tmp_path / name).read_text()
-        assert "caf\\" in written and "b.mkv" in written
+    main(["predict", "baseline", str(videos), *common(layout.root), "--output", str(tmp_path / "out.csv")])
+    written = (tmp_path / "out.csv").read_text()
+    assert "caf\\" in written and "b.mkv" in written
 
 
 @pytest.mark.slow
@@ -290,11 +289,10 @@ def test_one_bad_file_does_not_stop_the_rest_of_a_folder(
     alone = Predictor(ClipAdapter(load_trained(layout.weights("baseline", "1", "0"))))
     name, probability = alone.predict(names[0]).topk(1)[0]
     assert (lines[0]["label"], float(lines[0]["probability"])) == (name, pytest.approx(probability, abs=1e-6))
-    as_json = tmp_path / "predictions.json"
     # A file that matches two arguments is evaluated once.
     arguments = [f"{videos}/*.mkv", str(videos / "more"), f"{videos}/*.avi", names[0]]
-    assert main(["predict", "baseline", *arguments, *common(layout.root), "--output", str(as_json)]) == 1
-    actual = json.loads(as_json.read_text())
+    assert main(["predict", "baseline", *arguments, *common(layout.root), "--json"]) == 1
+    actual = [json.loads(line) for line in capsys.readouterr().out.splitlines()]
     assert [entry["video"] for entry in actual] == [names[0], names[2], arguments[2]]
     assert actual[0]["classes"][0] == {"label": name, "probability": pytest.approx(probability, abs=1e-6)}
     assert "pattern" in actual[2]["problem"]
