@@ -62,7 +62,6 @@ for panel, commands in _PANELS.items():
                 settings |= {"allow_extra_args": True, "ignore_unknown_options": True}
             app.command(rich_help_panel=panel, context_settings=settings)(command)
 app.command(hidden=True)(maintenance.schema)
-app.command(hidden=True)(predict.infer_shard)
 
 
 @app.callback(invoke_without_command=True)

@@ -7,25 +7,23 @@ import os
 import shutil
 import signal
 import sys
-import time
 from collections import deque
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar, Literal
 
 from pydantic import BaseModel
 
 from flowdistill.cli.common import STDIN, ModelOptions
-from flowdistill.inference.batch import WRITERS, Batch, BatchRecord, Clip, RankedClass, Worker, span_of, video_of
+from flowdistill.inference.batch import WRITERS, BatchRecord, Clip, RankedClass, Worker, run_batch, span_of, video_of
 from flowdistill.inference.limits import WarningSummary
 from flowdistill.inference.prediction import Prediction
 from flowdistill.inference.stream_log import append_results
 from flowdistill.inference.video import without_secrets
-from pipeline_lib.artifacts.atomic import atomic_path, write_bytes
+from pipeline_lib.artifacts.atomic import atomic_path
 from pipeline_lib.artifacts.checksums import digest
-from pipeline_lib.artifacts.job_status import JobStatus, publish, start_job
 from pipeline_lib.artifacts.journal import part_folder
 from pipeline_lib.artifacts.locks import artifact_lock
 from pipeline_lib.datasets.annotation_files import read_lines
@@ -40,7 +38,7 @@ from pipeline_lib.datasets.matching import (
 )
 from pipeline_lib.utils import cpu
 from pipeline_lib.utils.errors import UserError, first_few
-from pipeline_lib.utils.platforms import IS_WINDOWS, forward_slashes, require_posix
+from pipeline_lib.utils.platforms import IS_WINDOWS, forward_slashes
 from pipeline_lib.utils.storage import as_path, is_remote
 from pipeline_lib.utils.text import text_table
 from pipeline_lib.video.content import printable
@@ -49,8 +47,6 @@ if TYPE_CHECKING:
     from flowdistill.inference.predictor import Predictor
 
 logger = logging.getLogger(__name__)
-
-_JOB_FILE = "job.json"
 
 
 def _read_video_list(path: Path) -> list[str]:
@@ -228,16 +224,7 @@ class Extract(BaseModel):
 
 
 Task = Classify | Embed | Extract
-"""The work to do for each video. When it parses JSON, Pydantic infers the type from the fields."""
-
-
-class ShardJob(BaseModel):
-    """The settings that a cluster job needs to process one shard of videos."""
-
-    task: Task
-    options: ModelOptions
-    directory: Path
-    model_digest: str
+"""The work to do for each video."""
 
 
 @dataclass
@@ -285,39 +272,25 @@ def iterate_results(task: Task, options: ModelOptions, videos: Mapping[Clip, str
         yield BatchRecord(video=printable(video_of(video)), problem=problem) if problem else worker.try_video(video)
 
 
-def write_results(
-    task: Task, options: ModelOptions, videos: Mapping[Clip, str], output: Path, profile: Path | None
-) -> int:
-    """Process videos in resumable shards, and write one table.
+def write_results(task: Task, options: ModelOptions, videos: Mapping[Clip, str], output: Path) -> int:
+    """Process videos resumably, and write one table.
 
     Args:
         task: What to compute.
         options: How to load the models.
         videos: From ``expand_clips``.
         output: The table, whose suffix selects the format.
-        profile: The Snakemake profile that runs the shards, or None to run them in this process.
 
     Returns:
         The exit status, which is 1 if any video failed.
     """
-    if profile:
-        require_posix("--profile")
-    # With a profile, this process only checks the model, perhaps on a login node without a GPU.
-    worker = task.start(replace(options, device="cpu") if profile else options)
+    worker = task.start(options)
     work_folder = part_folder(output)
-    batch = Batch(work_folder / digest([task.model_dump(mode="json"), worker.digest])[:16])
+    key = digest([task.model_dump(mode="json"), worker.digest])[:16]
     tally = Tally()
 
     with artifact_lock(work_folder / "batch", wait_seconds=0):
-        shards = batch.add_shards(video for video, problem in videos.items() if not problem)
-        if profile and shards:
-            job = ShardJob(task=task, options=options, directory=Path.cwd(), model_digest=worker.digest)
-            write_bytes(batch.folder / _JOB_FILE, job.model_dump_json().encode())
-            batch.submit(shards, profile, options.device)
-        else:
-            batch.run(shards, worker)
-
-        stored = batch.stored()
+        stored = run_batch(work_folder / key, (video for video, problem in videos.items() if not problem), worker)
         first = next((stored[video].read() for video in videos if video in stored and stored[video].identity), None)
         results = tally.count(
             BatchRecord(video=printable(video_of(video)), problem=problem) if problem else stored[video].read()
@@ -395,32 +368,3 @@ def _format_result(result: BatchRecord) -> str:
     if result.warning:
         mark += f" ({result.warning})"
     return f"{result.name}{mark}\n{text_table(['label', 'probability'], rows)}\n"
-
-
-def run_shard(shard: str, log: Path, threads: int) -> None:
-    """Process one shard of the batch in the current folder, as a Snakemake job.
-
-    Args:
-        shard: The shard's number, as in its file name.
-        log: The job's log, which is shown if it fails.
-        threads: The number of CPU threads.
-    """
-    batch = Batch(Path.cwd())
-    job = ShardJob.model_validate_json((batch.folder / _JOB_FILE).read_bytes())
-    start_job(JobStatus(f"shard {int(shard)}", log=str(log.absolute())))
-    os.chdir(job.directory)
-
-    start = time.monotonic()
-    outcome = "failed"
-    try:
-        worker = job.task.start(replace(job.options, cores=threads))
-        if worker.digest != job.model_digest:
-            raise UserError("The model has changed since this run began. Run the same command again.")
-        batch.run([shard], worker)
-        outcome = "done"
-    except UserError as error:
-        # The log is shown as soon as the outcome is published.
-        print(f"error: {error}", file=sys.stderr, flush=True)
-        sys.exit(2)
-    finally:
-        publish(outcome=outcome, seconds=time.monotonic() - start)

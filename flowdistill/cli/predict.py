@@ -29,10 +29,6 @@ _stream_option = partial(Option, rich_help_panel="Streams")
 _window_option = partial(Option, rich_help_panel="Sliding windows (streams and timelines)")
 _timeline_option = partial(Option, rich_help_panel="Long recordings (with --timeline)")
 
-Profile = Annotated[
-    Path | None, Option(help="Run as Snakemake jobs with this profile: slurm, default (this machine), or a folder.")
-]
-
 
 def predict(
     model: common.Model,
@@ -117,7 +113,6 @@ def predict(
             "can be repeated, and the formats are .csv, .vtt and .html."
         ),
     ] = None,
-    profile: Profile = None,
     as_json: common.AsJson = False,
     *,
     options: common.ModelOptions,
@@ -153,7 +148,7 @@ def predict(
 
     if timeline or ((window or every) and not is_stream and not boxes):
         mode = "a timeline (--timeline, --window or --every)"
-        common.reject_options(mode, top=top, json=as_json, boxes=boxes, profile=profile)
+        common.reject_options(mode, top=top, json=as_json, boxes=boxes)
         settings = {"window": window, "every": every, "num_clips": num_clips, "num_crops": crops}
         return _write_timelines(task.load(options), videos, outputs, probabilities, threshold, settings)
 
@@ -161,13 +156,12 @@ def predict(
     output = _single_output(outputs, probabilities, as_json)
     if boxes:
         unused = {"average_with": average_with, "clips": clips, "crops": crops, "window": window}
-        common.reject_options("--boxes", **unused, json=as_json, profile=profile)
+        common.reject_options("--boxes", **unused, json=as_json)
         return _detect(model, options, videos, boxes, output, every, top or 3)
     if is_stream:
-        common.reject_options("a stream", profile=profile)
         settings = {"window": window, "every": every, "reconnect": math.inf if reconnect is None else reconnect}
         return _watch(task, options, videos, output, as_json, settings)
-    return _classify(task, options, videos, output, as_json, profile)
+    return _classify(task, options, videos, output, as_json)
 
 
 def _check_positive(**options: float | None) -> None:
@@ -185,22 +179,15 @@ def _single_output(outputs: Sequence[Path], probabilities: Path | None, as_json:
 
 
 def _classify(
-    task: "Classify",
-    options: common.ModelOptions,
-    videos: Sequence[str],
-    output: Path | None,
-    as_json: bool,
-    profile: Path | None,
+    task: "Classify", options: common.ModelOptions, videos: Sequence[str], output: Path | None, as_json: bool
 ) -> int:
     """Classify files, and write a table or print the results."""
     from flowdistill.cli import batch
 
     if output is None:
-        if profile:
-            raise UserError("--profile needs --output.")
         return batch.print_results(batch.iterate_results(task, options, batch.expand_clips(videos)), as_json)
     common.check_output(output, (".csv", ".parquet"))
-    return batch.write_results(task, options, batch.expand_clips(videos), output, profile)
+    return batch.write_results(task, options, batch.expand_clips(videos), output)
 
 
 def _watch(
@@ -285,7 +272,6 @@ def features(
         Literal["actionformer", "ms-tcn"] | None,
         Option(help="Arrays of shape (T, D), or (D, T) for MS-TCN.", show_default="actionformer"),
     ] = None,
-    profile: Profile = None,
     *,
     options: common.ModelOptions,
 ) -> int:
@@ -299,7 +285,7 @@ def features(
     if output.suffix in (".csv", ".parquet"):
         common.reject_options("one vector per video", stride=stride, flow=flow, window=window, layout=layout)
         common.check_output(output, (output.suffix,), inputs=map(Path, videos))
-        return write_results(Embed(model=model), options, files, output, profile)
+        return write_results(Embed(model=model), options, files, output)
     refuse_segments(files, "features -o FOLDER")
 
     # The output mirrors everything below the folder that all inputs have in common.
@@ -314,14 +300,7 @@ def features(
     for name, count in Counter(map(task.file, found)).items():
         if count > 1:
             raise UserError(f"Several videos would be written to {output / name}. Rename one, or leave it out.")
-    return write_results(task, options, files, output / "videos.csv", profile)
-
-
-def infer_shard(shard: str, log: Path, threads: Annotated[int, Option()]) -> None:
-    """Run a job of `predict --profile` or `features --profile`."""
-    from flowdistill.cli.batch import run_shard
-
-    run_shard(shard, log, threads)
+    return write_results(task, options, files, output / "videos.csv")
 
 
 def _timeline_writers(

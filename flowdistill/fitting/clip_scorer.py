@@ -13,7 +13,7 @@ from flowdistill.fitting.features.embed import clip_preview
 from flowdistill.fitting.labels.reading import Labels, read_labels
 from flowdistill.fitting.report import find_mistakes, render_clips
 from flowdistill.frames.in_memory import read_file
-from flowdistill.inference.batch import Batch, BatchRecord, Clip, Worker, span_of, video_of
+from flowdistill.inference.batch import BatchRecord, Clip, Worker, run_batch, span_of, video_of
 from flowdistill.inference.limits import WarningSummary
 from flowdistill.inference.predictor import Predictor
 from flowdistill.runs.held_out import tabulate_predictions
@@ -96,12 +96,11 @@ class ClipScorer(Scorer):
         return clip_preview(video).tobytes()
 
     def predict(self, ids: Sequence[str]) -> dict[str, str]:
-        """Classify clips in the resumable shards of ``flowdistill predict``."""
+        """Classify clips resumably, as ``flowdistill predict`` does."""
         self.model.check_classifier()
-        batch = Batch(self.spec.run / self.model.digest[:16])
-        batch.run(batch.add_shards(map(self._clip, ids)), Worker(self._classify, self.model.digest))
+        worker = Worker(self._classify, self.model.digest)
+        stored = run_batch(self.spec.run / self.model.digest[:16], map(self._clip, ids), worker)
 
-        stored = batch.stored()
         self._records = {id: stored[self._clip(id)].read() for id in ids}
         for id, record in self._records.items():
             if record.start is not None:

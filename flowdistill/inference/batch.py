@@ -1,16 +1,13 @@
-"""Apply a model to many videos in resumable shards, in this process or as Snakemake jobs.
+"""Apply a model to many videos, resumably.
 
-Each shard appends its results to a journal in a hidden folder next to the output. A new run reads all journals and
-divides the remaining videos into new shards. An interrupted run can therefore be resumed without losing finished
-videos, even if the list of videos has changed.
+Each result is appended to a journal in a hidden folder next to the output. An interrupted run can therefore be resumed
+without losing finished videos, even if the list of videos has changed.
 
 The results are written as CSV or Parquet, one video at a time.
 """
 
 import csv
 import json
-import math
-import signal
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple, TypeAlias
@@ -20,15 +17,10 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 from pydantic import BaseModel, ConfigDict
 
-from flowdistill.workflow.terminal import find_profile, run_workflow
-from pipeline_lib.artifacts.atomic import write_bytes
 from pipeline_lib.artifacts.journal import Journal
 from pipeline_lib.artifacts.locks import artifact_lock
 from pipeline_lib.artifacts.progress import Progress
 from pipeline_lib.datasets.clip_lists import Segment
-from pipeline_lib.orchestration.estimate import Limits
-from pipeline_lib.orchestration.load_config import library_project
-from pipeline_lib.orchestration.runtime.flags import read_flags
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.storage import StorageError, as_path
 from pipeline_lib.video.content import printable
@@ -53,10 +45,6 @@ COLUMN_TYPES = {
 }
 _ROW_GROUP_BYTES = 32 << 20
 _BYTES_PER_ROW = 1000
-
-MAX_SHARDS = 200
-MIN_SHARD_VIDEOS = 25
-"""The minimum number of videos per shard, which amortizes the few seconds that a job takes to start."""
 
 
 class RankedClass(BaseModel):
@@ -203,7 +191,7 @@ class StoredResult(NamedTuple):
 
 
 def _identity(video: Clip) -> list[int] | None:
-    """Return a file's size and modification time, which identify its version on every node of a cluster."""
+    """Return a file's size and modification time, which identify its version."""
     try:
         status = as_path(video_of(video)).stat()
     except OSError:
@@ -211,76 +199,36 @@ def _identity(video: Clip) -> list[int] | None:
     return [status.st_size, status.st_mtime_ns]
 
 
-class Batch:
-    """Manages the shards in ``folder``, all of which are processed with the same model and settings."""
+def _latest_results(journal: Journal) -> dict[Clip, StoredResult]:
+    stored = {}
+    for entry in journal.entries:
+        video = _from_json(json.loads(entry.item["video"]))
+        stored[video] = StoredResult(journal.blob, entry.offset, entry.num_bytes, entry.item["identity"])
+    return stored
 
-    def __init__(self, folder: Path) -> None:
-        self.folder = folder
 
-    def _list(self, shard: str) -> Path:
-        return self.folder / f"{shard}.videos.json"
+def run_batch(folder: Path, videos: Iterable[Clip], worker: Worker) -> dict[Clip, StoredResult]:
+    """Process the videos without an up-to-date result, and return the latest result of each video.
 
-    def shards(self) -> list[str]:
-        """Return the names of the shards of all runs so far, the oldest first."""
-        return sorted(path.name.partition(".")[0] for path in self.folder.glob("*.videos.json"))
-
-    def stored(self) -> dict[Clip, StoredResult]:
-        """Find the latest result of each video, after waiting for any jobs that have outlived an earlier run."""
-        stored = {}
-        for shard in self.shards():
-            with artifact_lock(self.folder / shard), Journal(self.folder / shard, self.folder.name) as journal:
-                for entry in journal.entries:
-                    video = _from_json(json.loads(entry.item["video"]))
-                    stored[video] = StoredResult(journal.blob, entry.offset, entry.num_bytes, entry.item["identity"])
-        return stored
-
-    def add_shards(self, videos: Iterable[Clip]) -> list[str]:
-        """Assign the videos without an up-to-date result to new shards, and return the shard names."""
-        stored = self.stored()
+    Args:
+        folder: Where the journal is kept. Only one model may use it, and only with the same settings.
+        videos: The videos or segments.
+        worker: The model.
+    """
+    with artifact_lock(folder / "results"), Journal(folder / "results", folder.name) as journal:
+        stored = _latest_results(journal)
         pending = []
         for video in videos:
             identity = stored[video].identity if video in stored else None
             if identity is None or identity != _identity(video):
                 pending.append(video)
-        size = max(MIN_SHARD_VIDEOS, math.ceil(len(pending) / MAX_SHARDS))
-        shards = []
-        for number, start in enumerate(range(0, len(pending), size), len(self.shards())):
-            shards.append(f"{number:06d}")
-            write_bytes(self._list(shards[-1]), json.dumps(pending[start : start + size]).encode())
-        return shards
 
-    def videos(self, shard: str) -> list[Clip]:
-        """Return the videos of a shard."""
-        return list(map(_from_json, json.loads(self._list(shard).read_bytes())))
-
-    def run(self, shards: Sequence[str], worker: Worker) -> None:
-        """Process shards in the current process, resuming each shard where an earlier attempt stopped."""
-        clips = [clip for shard in shards for clip in self.videos(shard)]
-        with Progress("inference", len(clips), "segments" if any(map(span_of, clips)) else "videos") as progress:
-            for shard in shards:
-                with artifact_lock(self.folder / shard), Journal(self.folder / shard, self.folder.name) as journal:
-                    progress.advance(journal.resumed)
-                    for video in self.videos(shard)[journal.resumed :]:
-                        identity = _identity(video)
-                        result = worker.try_video(video)
-                        # JSON escaping preserves file names that are not valid UTF-8.
-                        item = {"video": json.dumps(video), "identity": None if result.problem else identity}
-                        journal.store(item, [result.model_dump_json().encode()])
-                        progress.advance()
-
-    def submit(self, shards: Sequence[str], profile: Path, device: str) -> None:
-        """Process each shard in a Snakemake job, with the profile's executor and the resources for this device."""
-        # The working folder may be somebody else's run, so neither the rules nor a default profile come from there.
-        project = library_project()
-        profile = find_profile(project, profile).absolute()
-        options = ["--profile", str(profile), "--workflow-profile", "none", "--directory", str(self.folder.absolute())]
-        options += ["--config", f"device={device}"]
-        if Limits.of_profile(profile).jobs is None and not read_flags(["snakemake", *options]).submits_jobs:
-            options += ["--cores", "all"]
-
-        targets = [f"{shard}.done" for shard in shards]
-        status = run_workflow(project, targets, options, "rules/batch.smk", name=str(self.folder))
-        if status == 128 + signal.SIGINT:
-            raise KeyboardInterrupt
-        if status:
-            raise UserError("Some videos were not processed. Run the same command again to resume.")
+        with Progress("inference", len(pending), "segments" if any(map(span_of, pending)) else "videos") as progress:
+            for video in pending:
+                identity = _identity(video)
+                result = worker.try_video(video)
+                # JSON escaping preserves file names that are not valid UTF-8.
+                item = {"video": json.dumps(video), "identity": None if result.problem else identity}
+                journal.store(item, [result.model_dump_json().encode()])
+                progress.advance()
+        return _latest_results(journal)

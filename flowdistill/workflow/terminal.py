@@ -198,34 +198,26 @@ def _status_folder(name: str) -> Iterator[Path]:
         yield Path(stack.enter_context(folder))
 
 
-def run_workflow(
-    project: Path,
-    targets: Sequence[str],
-    options: Sequence[str],
-    snakefile: str = "Snakefile",
-    name: str | None = None,
-) -> int:
+def run_workflow(project: Path, targets: Sequence[str], options: Sequence[str]) -> int:
     """Run Snakemake in the working folder with progress bars instead of its log, and return its exit status.
 
     Args:
         project: The folder of the Snakefile.
         targets: The rules or files to build.
         options: Snakemake's options.
-        snakefile: The workflow, relative to ``project``.
-        name: Only one invocation of this name can be active in the working folder. It defaults to all arguments.
 
     Raises:
-        UserError: If an invocation with the same name is already active.
+        UserError: If an invocation with the same arguments is already active.
     """
     environment = os.environ | {USER_COMMAND: shlex.join(["flowdistill", "run", *targets, *options])}
     flags = read_flags(["snakemake", *options])
     if flags.action == "run" and flags.is_dry_run and not flags.asks_for_details:
-        return _preview(snakemake_command(project, targets, options, snakefile), environment)
+        return _preview(snakemake_command(project, targets, options), environment)
     if not flags.runs_jobs:
-        return subprocess.call(snakemake_command(project, targets, options, snakefile), env=environment)
+        return subprocess.call(snakemake_command(project, targets, options), env=environment)
 
-    command = snakemake_command(project, targets, ["--quiet", "rules", "progress", "--nolock", *options], snakefile)
-    with _status_folder(name or " ".join([*targets, *options])) as folder, catch_signals(_stop_signals()) as signals:
+    command = snakemake_command(project, targets, ["--quiet", "rules", "progress", "--nolock", *options])
+    with _status_folder(" ".join([*targets, *options])) as folder, catch_signals(_stop_signals()) as signals:
         display = JobDisplay(folder, Console(stderr=True))
         # The workflow writes its messages to stdout. Snakemake's log goes to stderr, and is shown only if Snakemake
         # fails although no job has.

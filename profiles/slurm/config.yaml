@@ -37,7 +37,6 @@ set-threads:
   retrieve: 8
   features: 8
   time_inference: 8
-  infer: 8
 
 # If the GPUs are in a separate partition, add `slurm_partition: gpu` to each rule below with `max_gres`.
 set-resources:
@@ -52,7 +51,6 @@ set-resources:
   retrieve: {runtime: "480 * min(attempt, 3)", mem_mb: "32000 * min(attempt, 3)", max_gres: "gpu:1"}
   features: {runtime: "480 * min(attempt, 3)", mem_mb: "32000 * min(attempt, 3)", max_gres: "gpu:1"}
   time_inference: {runtime: 60, mem_mb: "16000 * min(attempt, 3)", max_gres: "gpu:1"}
-  infer: {runtime: "240 * min(attempt, 3)", mem_mb: "16000 * min(attempt, 3)", max_gres: "gpu:1"}   # predict and features with --profile
   write_report: {mem_mb: "16000 * min(attempt, 3)"}   # the boxes of UCF101-24 need more than the default
   # The most that a training may have. Each job requests only the GPUs that its recipe can use (docs/cluster-reference.md).
   train_teacher: &training

@@ -37,7 +37,6 @@ set-threads:
   retrieve: 4
   features: 4
   time_inference: 4
-  infer: 4
   train_teacher: 12                           # cores for the data loader
   train_baseline: 12
   distill: 12
@@ -56,7 +55,6 @@ set-resources:
   retrieve: {runtime: 120, mem_mb: "16000 * min(attempt, 3)", max_gres: "gpu:1"}
   features: {runtime: 120, mem_mb: "16000 * min(attempt, 3)", max_gres: "gpu:1"}
   time_inference: {runtime: 60, mem_mb: "16000 * min(attempt, 3)", max_gres: "gpu:1"}
-  infer: {runtime: 120, mem_mb: "16000 * min(attempt, 3)", max_gres: "gpu:1"}   # predict and features with --profile
   write_report: {mem_mb: "16000 * min(attempt, 3)"}   # the boxes of UCF101-24 need more than the default
   # Training memory does not grow with retries: most of them follow a time limit, and SLURM refuses more than a node has.
   # One process on one GPU: no `launcher` is needed.

@@ -1,4 +1,4 @@
-"""A model and enough tiny videos for two shards of ``predict`` and ``features``."""
+"""A model and tiny videos for ``predict`` and ``features``."""
 
 from pathlib import Path
 

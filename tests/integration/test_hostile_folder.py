@@ -166,19 +166,6 @@ def test_the_process_pools_of_a_script_ignore_the_working_folder(run: Path, tmp_
     subprocess.run([sys.executable, script], cwd=run, check=True)
 
 
-def test_a_cluster_profile_ignores_the_working_folder(run: Path, tmp_path: Path) -> None:
-    plant_modules(run, tmp_path)
-    for name in ("Snakefile", "rules/batch.smk", "evil.smk"):
-        plant_code(run / name, tmp_path)
-    (run / "profiles" / "default").mkdir(parents=True)
-    (run / "profiles" / "default" / "config.yaml").write_text(f"precommand: touch {tmp_path / 'executed'}\nbad: [")
-    (run / "workflow").mkdir()
-    (run / "workflow" / "targets.yaml").touch()
-
-    command = [sys.executable, "-m", "flowdistill", "features", ".", VIDEO, "-o", "out", "--profile", "default"]
-    subprocess.run(command, cwd=run, check=True)
-
-
 @pytest.mark.parametrize("folder", [".", "export"])
 def test_the_workflow_does_not_start_inside_a_run_or_an_export(
     run: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, repository: Path, folder: str

@@ -13,14 +13,12 @@ from contextlib import contextmanager
 from pathlib import Path
 
 import numpy as np
-import pandas as pd
 import pytest
 import slurm_project as slurm
 import torch
 import yaml
 from desktop import wait_until
 from loopback_server import Resource, loopback_server
-from many_videos import PREDICT, check_rows, make_videos
 from safetensors.torch import load_file
 from small_fit import write_video
 from small_project import Project, Run, wait_for
@@ -245,24 +243,6 @@ def slurm_nodes() -> list[list[str]]:
     command = ["sinfo", "--noheader", "--Node", "--format=%N|%T"]
     text = subprocess.run(command, check=True, capture_output=True, text=True).stdout
     return [line.split("|") for line in text.splitlines()]
-
-
-def test_predict_runs_its_shards_as_jobs_and_survives_a_canceled_one(sources: Project, tmp_path: Path) -> None:
-    project = sources.copy(tmp_path / "project")
-    slurm.site_profile(project)
-    expected = make_videos(project.folder)
-    command = [sys.executable, "-m", "flowdistill", *PREDICT, "-o", "out.parquet", "--profile", "profiles/site"]
-    command += ["--device", "cpu"]
-    pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "text": True}
-    run = Run(command, cwd=project.folder, **pipes)
-    while run.poll() is None and not any(path.stat().st_size for path in project.folder.rglob("journal")):
-        time.sleep(0.05)
-    jobs = [job for job, folder in slurm.queue("%i", "%Z") if folder.startswith(str(project.folder))]
-    assert jobs, slurm.finish(run).text
-    subprocess.run(["scancel", *jobs], check=True)
-    outcome = slurm.finish(run)
-    assert outcome.status == 1 and f"{len(expected)} done, 1 failed" in outcome.text, outcome.text
-    check_rows(pd.read_parquet(project.folder / "out.parquet"), expected)
 
 
 @pytest.mark.timeout(4000)

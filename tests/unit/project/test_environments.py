@@ -224,11 +224,8 @@ def test_the_decoding_environment_does_not_need_torch() -> None:
 
 
 def test_every_rule_with_a_command_names_an_environment_that_exists() -> None:
-    # The jobs of `predict --profile` and `doctor --profile` run in the environment of that command.
-    for file in set((REPOSITORY / "rules").glob("*.smk")) - {
-        REPOSITORY / "rules/batch.smk",
-        REPOSITORY / "rules/doctor.smk",
-    }:
+    # The jobs of `doctor --profile` run in the environment of that command.
+    for file in set((REPOSITORY / "rules").glob("*.smk")) - {REPOSITORY / "rules/doctor.smk"}:
         text = file.read_text(encoding="utf-8")
         named = re.findall(r'^ +"\.\./envs/(\w+)\.yaml"$', text, re.MULTILINE)
         assert len(named) == len(re.findall(r"^ +shell:$", text, re.MULTILINE)), file

@@ -122,7 +122,6 @@ CASES = {
     "job download": Case("--spec {download} --output download.json", writes="downloaded/*.mp4"),
     # These commands are covered by tests/integration/test_hostile_folder.py and test_slurm.py.
     "trust": Case(".", prints="needs no approval"),
-    "infer-shard": Case("--help", prints="--threads"),
     "fit": Case("{media}/train.csv -o mine --backbone none --folds 2 --dry-run", SYNTHETIC, prints="Data checks"),
     "distill": Case("{media}/train.csv -o d3d --preset small --dry-run", prints="train_teacher"),
     "run": Case(f"rgb {CONFIG} --dry-run --config output=dry", prints="train_baseline"),

@@ -1,4 +1,4 @@
-"""Test ``predict`` and ``features`` on many videos: sharding, resuming after a kill, Snakemake and table formats."""
+"""Test ``predict`` and ``features`` on many videos: resuming after a kill, and table formats."""
 
 import os
 import shutil
@@ -17,9 +17,8 @@ from many_videos import BAD, NUM_VIDEOS, PREDICT, check_rows, make_videos
 
 from flowdistill import Predictor, load_model
 from flowdistill.__main__ import main
-from flowdistill.cli.batch import Classify, Embed, Extract, ShardJob, expand_videos
-from flowdistill.cli.common import ModelOptions
-from flowdistill.inference.batch import WRITERS, Batch, BatchRecord, Worker
+from flowdistill.cli.batch import expand_videos
+from flowdistill.inference.batch import WRITERS, BatchRecord, Worker, run_batch
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.storage import StorageError
 
@@ -72,14 +71,6 @@ def test_a_killed_run_loses_no_video_and_a_replaced_video_is_predicted_again(
 
 
 @pytest.mark.slow
-def test_a_profile_runs_the_shards_as_snakemake_jobs(expected: dict) -> None:
-    command = [*COMMAND, *PREDICT, "-o", "out.parquet", "--profile", "default"]
-    done = subprocess.run(command, capture_output=True, text=True, check=False)
-    assert done.returncode == 1 and "shard 0" in done.stderr and "shard 1" in done.stderr, done.stderr
-    check_rows(pd.read_parquet("out.parquet"), expected)
-
-
-@pytest.mark.slow
 def test_features_of_a_video_list_are_written_as_parquet_and_csv(expected: dict) -> None:
     videos = [BAD, "videos/07.mkv", "videos/gone.mkv", "videos/01.mkv"]
     Path("list.txt").write_text("\n".join(videos))
@@ -101,31 +92,24 @@ def test_a_list_with_a_secret_is_refused(url: str, tmp_path: Path) -> None:
     assert "hidden" not in str(caught.value)
 
 
-def test_a_node_gets_the_task_that_was_submitted(tmp_path: Path) -> None:
-    for task in (
-        Classify(models=["a"], average="scores", num_clips=None, num_crops=None, top=None),
-        Embed(model="a"),
-        Extract(model="a", flow=None, stride=16, window=None, transpose=False, folder=tmp_path, depth=1),
-    ):
-        job = ShardJob(task=task, options=ModelOptions(), directory=tmp_path, model_digest="")
-        assert ShardJob.model_validate_json(job.model_dump_json()).task == task
-
-
-def test_a_storage_failure_aborts_the_shard_without_rejecting_videos(tmp_path: Path) -> None:
+def test_a_storage_failure_aborts_the_batch_without_rejecting_videos(tmp_path: Path) -> None:
     videos = [str(tmp_path / name) for name in "abc"]
     for video in videos:
         Path(video).touch()
 
+    attempts = []
+
     def run(video: str) -> BatchRecord:
-        if video == videos[1]:
+        attempts.append(video)
+        if len(attempts) == 2:
             raise StorageError("no answer")
         return BatchRecord(video=video)
 
-    batch = Batch(tmp_path / "digest")
     with pytest.raises(StorageError):
-        batch.run(batch.add_shards(videos), Worker(run, ""))
-    assert list(batch.stored()) == videos[:1]
-    assert [batch.videos(shard) for shard in batch.add_shards(videos)] == [videos[1:]]
+        run_batch(tmp_path / "digest", videos, Worker(run, ""))
+    stored = run_batch(tmp_path / "digest", videos, Worker(run, ""))
+    assert attempts == [*videos[:2], *videos[1:]]
+    assert [stored[video].read() for video in videos] == [BatchRecord(video=video) for video in videos]
 
 
 @pytest.mark.slow

@@ -342,7 +342,6 @@ def test_invalid_arguments_are_refused(videos: Path, tmp_path: Path, capsys: pyt
         (["a", "--every", "2", "--top", "1"], "--top does not apply"),
         (["a", "--window", "8", "--json"], "--json does not apply"),
         (["a", "--boxes", "persons", "--crops", "3"], "--crops does not apply"),
-        (["a", "--profile", "slurm"], "--profile needs --output"),
         (["a", "--average", "logits"], "--average does not apply"),
         ([str(weights), "--backbone", "folder"], "`fit`"),
         (["a", "--json", "--output", "x.csv"], "--json"),

@@ -147,6 +147,5 @@ def test_targets_tables_and_experiments_are_rules_and_other_rule_names_are_reser
     text = subprocess.run(command, cwd=repository, capture_output=True, text=True, check=True).stdout
     rules = {name for line in text.splitlines() if (name := line.partition(" (")[0]).isidentifier()}
     plan = planned()
-    # These two rules belong to the workflows of `fit` and `predict`.
-    named = rule_names(repository) - {"embed", "infer"}
+    named = rule_names(repository)
     assert rules == {*named, *plan.targets, *plan.configuration.tables, *plan.configuration.experiments}
