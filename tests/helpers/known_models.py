@@ -39,7 +39,7 @@ def record(path: Path, frames: np.ndarray, dropped: Container[int] = (), delay: 
     """Write a lossless video at ``FPS`` without the frames ``dropped``. It starts ``delay`` frames after its sound."""
     with av.open(path, "w") as video:
         track = video.add_stream("ffv1", FPS, width=frames.shape[2], height=frames.shape[1], pix_fmt="bgr0")
-        track.thread_count = 1
+        track.codec_context.thread_count = 1
         if delay:
             silence = av.AudioFrame.from_ndarray(np.zeros((1, 800), np.int16), layout="mono")
             silence.sample_rate = 8000

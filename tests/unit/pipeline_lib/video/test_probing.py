@@ -173,8 +173,8 @@ def test_probing_does_not_hang_on_a_decoder_in_the_callers_garbage(
 
     def abandon_threaded_decoder() -> None:
         container = av.open(path, options=READING_OPTIONS)
-        container.streams.video[0].thread_type = "FRAME"
-        container.streams.video[0].thread_count = 4
+        container.streams.video[0].codec_context.thread_type = "FRAME"
+        container.streams.video[0].codec_context.thread_count = 4
         next(container.decode(video=0))
         cycle = [container]
         cycle.append(cycle)
