@@ -52,7 +52,7 @@ def fit(
     reset: Annotated[
         list[str] | None, Option(metavar="OPTION", help="Reset a stored option to its default. Can be repeated.")
     ] = None,
-    force: Annotated[bool, Option("--force", help="Allow a run that has a model to switch to other labels.")] = False,
+    overwrite: Annotated[bool, Option("--overwrite", help="Replace a model that was fitted on other labels.")] = False,
     dry_run: Annotated[
         bool, Option("--dry-run", "-n", help="Only read the labels and check the videos. Store nothing.")
     ] = False,
@@ -81,7 +81,7 @@ def fit(
         columns=common.parse_columns(columns),
         window=window,
         reset=reset or (),
-        force=force,
+        overwrite=overwrite,
         dry_run=dry_run,
         cores=cores,
         verbose=True,

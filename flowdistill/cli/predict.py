@@ -251,7 +251,7 @@ def _detect(
 
 def features(
     model: common.Model,
-    videos: Annotated[list[str], Argument(help="Files, folders, globs, s3:// URLs or .txt lists.")],
+    videos: Annotated[list[str], Argument(help="Files, folders, globs, s3:// URLs, .txt lists or .csv tables.")],
     output: Annotated[
         Path,
         common.output_option("A .parquet or .csv with one vector per video, or a folder for one .npy per video."),

@@ -364,7 +364,7 @@ def _format_number(value: float | None) -> str:
 
 
 def results(
-    target: common.Target,
+    target: Annotated[str, Argument(help="A target, a folder of `distill` or `fit`, a paper table or an experiment.")],
     output: Annotated[Path | None, common.output_option("Write a table to this .csv, .json or .tex file.")] = None,
     rows: Annotated[
         Literal["experiments", "runs", "differences"] | None,

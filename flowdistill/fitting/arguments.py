@@ -99,8 +99,8 @@ def _check_same_labels(run: Path, stored: str, given: str) -> None:
         return
     if (run / FUSION).is_file() and as_path(stored).exists() and as_path(stored).resolve() != as_path(given).resolve():
         raise UserError(
-            f"{run} takes its labels from {stored}. Choose a different --output, or pass --force to replace its model "
-            "with one for the new labels. Its other options are kept."
+            f"{run} takes its labels from {stored}. Choose a different --output, or pass --overwrite to replace its "
+            "model with one for the new labels. Its other options are kept."
         )
 
 
@@ -127,7 +127,7 @@ def merge_options(
     labels: str | Path | pd.DataFrame | None,
     given: Mapping[str, Any],
     reset: Sequence[str],
-    force: bool,
+    overwrite: bool,
 ) -> FitOptions:
     """Return the options of one call of ``fit``, with absolute paths. The stored options do not change yet.
 
@@ -136,7 +136,7 @@ def merge_options(
         labels: The new labels, or None to keep the stored ones.
         given: The other options of this call. None means that the stored value is used.
         reset: The names of stored options to forget.
-        force: Whether a run that has a model may switch to different labels.
+        overwrite: Whether a run that has a model may switch to different labels.
 
     Raises:
         UserError: If an option is invalid.
@@ -160,6 +160,6 @@ def merge_options(
             values["videos"] = given.get("videos")
 
     options = FitOptions.parse(values).map_paths(canonical_path)
-    if stored and not force:
+    if stored and not overwrite:
         _check_same_labels(run.path, stored.labels, options.labels)
     return options

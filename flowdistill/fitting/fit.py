@@ -55,7 +55,7 @@ def fit(
     columns: Mapping[str, str] | None = None,
     window: float | None = None,
     reset: str | Sequence[str] = (),
-    force: bool = False,
+    overwrite: bool = False,
     dry_run: bool = False,
     cores: int | None = None,
     verbose: bool = False,
@@ -86,7 +86,7 @@ def fit(
         window: The length of the sliding window over a recording, in seconds. The default is 2, or less if the events
             are brief.
         reset: The names of stored options to return to their defaults.
-        force: Allow a run that has a model to switch to different labels.
+        overwrite: Allow a run that has a model to switch to different labels.
         dry_run: Only read the labels and check the videos. Nothing is stored.
         cores: The number of CPU cores to use. The default is all of them.
         verbose: Print the labels, the data checks and the results, instead of logging them and issuing warnings.
@@ -125,7 +125,7 @@ def fit(
     folder, new_labels = split_arguments(labels, output)
 
     with previewing(folder) if dry_run else updating(folder) as run:
-        options = merge_options(run, new_labels, given, _as_list(reset) or [], force)
+        options = merge_options(run, new_labels, given, _as_list(reset) or [], overwrite)
         approve_plugins(run.path, options.available_plugins, are_named=plugins is not None)
 
         label_kind = _choose_kind(options)

@@ -135,7 +135,7 @@ def evaluate(
         folder = Path(output or temporary).resolve()
         cache = part_folder(folder / REPORT)
         with artifact_lock(cache / "evaluate", wait_seconds=0):
-            options = merge_options(RunFolder(cache, cache, options=None), labels, given, (), force=False)
+            options = merge_options(RunFolder(cache, cache, options=None), labels, given, (), overwrite=False)
             if (folder / PREDICTIONS).as_posix() in options.all_labels:
                 raise UserError(f"{folder / PREDICTIONS} would be overwritten. Choose a different --output.")
             labeled = scorer_type.read_labels(options)

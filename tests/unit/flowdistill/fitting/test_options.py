@@ -56,9 +56,9 @@ def test_a_run_with_a_model_switches_labels_only_with_force_and_keeps_them_if_in
     configure("clips")
     Path("run/model.safetensors").touch()
     write_table()
-    with pytest.raises(UserError, match="--force"):
+    with pytest.raises(UserError, match="--overwrite"):
         configure("labels.csv")
-    assert configure("labels.csv", force=True, folds=2).num_folds == 3
+    assert configure("labels.csv", overwrite=True, folds=2).num_folds == 3
     assert read_options(Path("run")).labels.endswith("/clips")
 
 
@@ -160,7 +160,7 @@ def test_force_does_not_overwrite_unrelated_files(name: str) -> None:
     Path(name).write_text("mine")
     for output in (".", name):
         with pytest.raises(UserError, match="--output"):
-            fit("clips", output, force=True)
+            fit("clips", output, overwrite=True)
 
 
 @pytest.mark.parametrize(
@@ -228,13 +228,13 @@ def test_every_row_of_a_dataframe_needs_a_video() -> None:
 
 def test_a_top_level_folder_is_not_searched_for_the_videos_of_a_dataframe(tmp_path: Path) -> None:
     table = pd.DataFrame({"path": ["/home/ann/a.mp4", "/home/bob/b.mp4"], "label": ["a", "b"]})
-    assert merge_options(RunFolder(Path("run"), tmp_path / "run", None), table, {}, (), force=False).videos is None
+    assert merge_options(RunFolder(Path("run"), tmp_path / "run", None), table, {}, (), overwrite=False).videos is None
 
 
 def test_new_labels_keep_the_video_folder_unless_they_specify_another(tmp_path: Path) -> None:
     def video_folder(labels: object, reset: tuple[str, ...] = ()) -> str | None:
         with updating(tmp_path / "run") as run:
-            return merge_options(run, labels, {}, reset, force=False).videos
+            return merge_options(run, labels, {}, reset, overwrite=False).videos
 
     clips = (tmp_path / "clips").as_posix()
     write_options(tmp_path / "run", FitOptions(labels=str(tmp_path / "gone.csv"), videos=clips))
