@@ -95,6 +95,8 @@ def sentences(results: FitEvaluation) -> dict[str, str]:
     else:
         training = f"After the evaluation it was refitted on all labels ({trained})."
     text["final"] = f"* `predict` uses this model. {training} {_views_sentence(results)}"
+    if results.gain and any(metrics[results.metric] > results.score for metrics in results.models.values()):
+        text["final"] += " Another row can score higher, because the features are chosen without the held-out clips."
     if not results.score:
         text["warning"] = "Do not use this model: none of its held-out predictions were correct. Add more labels."
     return text

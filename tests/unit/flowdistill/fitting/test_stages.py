@@ -163,6 +163,13 @@ def test_the_terminal_and_the_model_card_name_the_protocol(changes, protocol):
     assert ("test set" in text["final"]) == (protocol == "test set")
 
 
+@pytest.mark.parametrize("other", [0.5, 0.75, 0.8])
+def test_the_summary_explains_only_a_row_that_beats_the_saved_model(other):
+    results = replace(RESULTS, models=RESULTS.models | {"one": {"top1": other}}, gain={"mean": 0, "interval": [-1, 1]})
+    is_explained = sentences(results)["final"] != sentences(RESULTS)["final"]
+    assert is_explained == (other > RESULTS.score)
+
+
 def test_the_summary_mentions_excluded_data_and_a_useless_model():
     text = sentences(replace(RESULTS, rejected={"a.mp4": "truncated"}))
     assert re.search(r"41 clips.*a\.mp4.*truncated", text["evaluation"])
