@@ -363,7 +363,7 @@ def _file_findings(
             option="replacements",
         )
     if unlisted:
-        found = f"No row of the annotations names {counted(len(unlisted), 'video')} in the dataset's folders."
+        found = f"The dataset's folders hold {counted(len(unlisted), 'video')} that the annotations do not list."
         advice = "If they belong to the dataset, add them to the annotations, or correct the paths there."
         yield Finding("unlisted_files", "warning", found, 0, "They are left out.", advice, first_few(unlisted, 3))
 

@@ -133,7 +133,7 @@ def findings_text(findings: Sequence[Finding], title: str = "Data checks", in_fu
     Args:
         findings: In the order to print. A warning becomes a paragraph marked with ``!``.
         title: The first line.
-        in_full: Whether other findings become paragraphs too, instead of one line each.
+        in_full: Whether other findings come with their examples and advice too.
     """
     width = min(shutil.get_terminal_size().columns, _MAX_WIDTH)
     lines = [title]
@@ -147,8 +147,6 @@ def findings_text(findings: Sequence[Finding], title: str = "Data checks", in_fu
             if finding.examples:
                 text = f"{text.removesuffix('.')}: {finding.examples}."
             text = " ".join(filter(None, [text, finding.done, finding.advice]))
-        elif finding.check != SPLIT:
-            wrapper.max_lines = 1
         lines += wrapper.wrap(one_line(text))
     return "\n".join(lines)
 

@@ -300,7 +300,7 @@ class DistillationSummary:
         if difference and difference.num_groups < min(_FEW_GROUPS, difference.num_videos):
             option = "`--folds 3`" if suggested_folder() else "`num_splits: 3`"
             can_fold = difference.num_splits == 1 and self.student.replicates[0].metrics["subset"] != "test"
-            remedy = f" To evaluate on all groups, list no subsets, and use {option}." if can_fold else ""
+            remedy = f" To evaluate on all groups, use {option} and labels without subsets." if can_fold else ""
             yield Caveat(f"The held-out {unit}s come from only {counted(difference.num_groups, 'group')}.{remedy}")
 
         num_unusable = self.student.counts.get("listed", 0) - self.student.num_videos

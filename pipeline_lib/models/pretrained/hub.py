@@ -234,7 +234,8 @@ def _manual_import(name: str, source: Source, layout: Layout) -> str:
     if source.hub is not None:
         remote = f"{WEIGHTS} of {source.hub} on Hugging Face's hub"
     command = shlex.join(["flowdistill", "weights", "import", name, "FILE", "--root", str(layout.root)])
-    return f"get {remote} elsewhere, and run `{command}`"
+    which = ", with the folder of both as FILE" if source.url and len(_urls(source.url)) > 1 else ""
+    return f"get {remote} elsewhere, and run `{command}`{which}"
 
 
 def unfetchable(name: str, source: Source, layout: Layout) -> str | None:

@@ -367,10 +367,7 @@ def find_imported(layout: Layout, name: str) -> Path:
     source = find_source(name)
     problem = unfetchable(name, source, layout)
     if problem is not None:
-        raise UserError(
-            f"The weights `{name}` are missing, and {problem}; pass a file of your own (a .safetensors path or "
-            "imported/NAME); or load a trained experiment by its name."
-        )
+        raise UserError(f"The weights `{name}` are missing, and {problem}.")
     import_checkpoint(name, fetched(name, source, layout), path)
     return path
 

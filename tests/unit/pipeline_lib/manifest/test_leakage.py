@@ -327,6 +327,8 @@ def test_one_fixed_camera_is_only_a_note_if_groups_are_given(tmp_path: Path, mon
     assert max(map(len, findings_text(list(findings.values())).splitlines())) <= 60
     note = Finding("hdr", "info", "Some videos are HDR.", 2, "They are tone-mapped. " * 9, examples="a; b")
     assert len(findings_text([note]).splitlines()) == 2
+    long_note = Finding("hdr", "info", "Some videos are HDR. " * 9, 0, "")
+    assert findings_text([long_note]).count("HDR") == 9
 
 
 def test_given_groups_that_share_a_scene_are_reported(tmp_path: Path) -> None:
