@@ -30,7 +30,7 @@ def distill(
     source: Annotated[
         Path,
         Argument(
-            metavar="LABELS",
+            metavar="labels",
             help="A folder of class folders, a CSV of labels or one list per subset, or an earlier output folder.",
         ),
     ],
