@@ -216,8 +216,8 @@ class Doctor:
         values = [f"folder={folder}", f"launchers={project}/profiles/slurm", f"device={self.config.hardware.device}"]
         submissions = folder / "submissions.jsonl"
         values.append(f"submissions={submissions}")
-        options = ["--profile", str(self.profile), "--retries", "0", "--nolock", "--config", *values]
-        command = snakemake_command(project, ["distill"], options, "rules/doctor.smk")
+        options = ["--profile", str(self.profile), "--slurm-logdir", str(folder), "--retries", "0", "--nolock"]
+        command = snakemake_command(project, ["distill"], [*options, "--config", *values], "rules/doctor.smk")
         logger.info(f"Waiting for a test job submitted with {self.profile}. Its logs are in {folder}.")
         watcher = QueueWatcher(submissions, logger.info)
         with (folder / "snakemake.log").open("w") as log, subprocess.Popen(command, stdout=log, stderr=log) as process:
