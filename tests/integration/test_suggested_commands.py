@@ -1,6 +1,7 @@
 """Paste the commands that a report and the messages suggest into a shell, for a target in the user's own file."""
 
 import html
+import json
 import os
 import re
 import subprocess
@@ -63,7 +64,9 @@ def test_every_suggested_command_works(tmp_path: Path, monkeypatch: pytest.Monke
     assert {command.split()[1] for command in commands} == {"predict", "export", "results", "provenance"}
     for command in commands:
         assert "stale" not in paste(command)
-    assert pd.read_csv("results.csv")["video_top1"].between(0, 100).unique().tolist() == [True]
+    (metrics,) = Path("my results/evaluations/rgb").rglob("metrics.json")
+    expected = 100 * json.loads(metrics.read_text())["metrics"]["video_top1"]
+    assert pd.read_csv("results.csv")["video_top1"].tolist() == [pytest.approx(expected, abs=0.01)]
     paste(f"flowdistill estimate report {OPTIONS}")
 
     config.write_text(CONFIG.replace("steps: 2", "steps: 3"))
