@@ -356,8 +356,8 @@ def _with_subsets(listing: Listing, dataset: DatasetConfig) -> Listing:
         are_equal = all(subsets[first] == subsets[second] for subsets in given_subsets if subsets)
         if are_equal and names & {"validation", TEST}:
             raise UserError(
-                f"the splits {first + 1} and {second + 1} hold out the same videos. Lower `num_splits` and list each "
-                "split once, or remove the subsets from the annotations to get automatic folds."
+                f"the splits {first + 1} and {second + 1} hold out the same videos. Set `num_splits` to the number of "
+                "splits that the dataset itself defines, usually 1. To cross-validate, list all videos without subsets."
             )
 
     if TEST in names and "validation" not in names:

@@ -42,7 +42,7 @@ class OutputRecord(BaseModel):
     Attributes:
         source: The absolute path of the video.
         digest: The SHA-256 of the source.
-        footage: Identifies the video that the files show. Empty if they were computed from the folder's own frames.
+        footage: The same as ``digest``, or empty if the files were computed from the folder's own frames.
         options: Everything else that determines the files.
         info: The number, size and rate of the frames.
         files: The size in bytes of each file that was written, by name.
