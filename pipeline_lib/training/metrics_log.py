@@ -17,6 +17,7 @@ from pipeline_lib.artifacts.atomic import write_bytes
 from pipeline_lib.artifacts.progress import Progress
 from pipeline_lib.config.training import Recipe
 from pipeline_lib.tracking.runs import RunLogger
+from pipeline_lib.utils.errors import is_full
 from pipeline_lib.utils.platforms import peak_memory_bytes
 
 logger = logging.getLogger(__name__)
@@ -240,7 +241,13 @@ class MetricsLog:
     def state(self) -> dict[str, Any]:
         """Write the file and return the state to checkpoint. Call on rank 0 only."""
         assert self.path is not None
-        write_bytes(self.path, self.content)
+        try:
+            write_bytes(self.path, self.content)
+        except OSError as error:
+            # This copy only shows the progress, so a full disk must not end the training.
+            if not is_full(error):
+                raise
+
         # Embed the log in the checkpoint, so that one checksum covers both and they cannot get out of sync.
         return {"means": self.losses.state(), "log": self.content.decode()}
 
