@@ -47,7 +47,8 @@ def test_two_trained_streams_predict_and_teach_as_one_model(project: Project) ->
     with (project.folder / "small.yaml").open("a") as small:
         small.write(BOTH)
     outcome = project.succeed("taught_by_both", "output/evaluations/both/1-0/two_clips/metrics.json")
-    assert outcome.jobs["train_teacher"] == 1 and outcome.jobs["distill"] == 1 and not outcome.jobs["train_baseline"]
+    assert outcome.jobs["load_weights"] == 1 and outcome.jobs["distill"] == 1
+    assert not outcome.jobs["train_teacher"] and not outcome.jobs["train_baseline"]
     mean = (logits(project, "baseline_demo") + logits(project, "teacher_demo")) / 2
     np.testing.assert_allclose(logits(project, "both"), mean, atol=1e-4)
     lines = (project.output / "experiments/taught_by_both/1-0/metrics.jsonl").read_text().splitlines()
