@@ -52,7 +52,6 @@ pytestmark = pytest.mark.filterwarnings("ignore::flowdistill.DataWarning")
 # The name of the weights is computed, so that only `identity` can reveal a change. Every edit keeps the file's size.
 PLUGIN = """
 import json
-from importlib.util import find_spec
 from pathlib import Path
 import torch
 from flowdistill import FrozenEncoder, HeadOptions, View, register_encoder
@@ -137,6 +136,8 @@ class Project(RuleBasedStateMachine):
         self.event_seconds = 2.0
         self.options: dict[str, Any] = {"backbone": "none"}
         self.unsaved_options: dict[str, Any] = {"backbone": "none", "plugins": self.folder / "tint.py"}
+        self.plugin_changes: set[str] = set()
+        self.was_run_renamed = False
 
         self.stored: set[tuple[object, ...]] = set()
         self.num_unchecked = 0
@@ -178,6 +179,12 @@ class Project(RuleBasedStateMachine):
     def restart_python(self) -> None:
         """Do what a user does after editing, moving or replacing the plug-in."""
         forget_plugins(self.root)
+
+    def record_plugin_change(self, change: str) -> None:
+        """Name the plug-in again once it has been both edited and moved, since it could then be anybody's."""
+        self.plugin_changes.add(change)
+        if self.plugin_changes == {"edit", "move"}:
+            self.unsaved_options["plugins"] = self.folder / "tint.py"
 
     def fit(self, **options: Any) -> FitResult:
         """Call `fit` as a user would, who passes only the options that have changed."""
@@ -226,6 +233,7 @@ class Project(RuleBasedStateMachine):
         assert decode.call_count <= len(self.needed_features() - self.stored)
         assert not result.rejected
 
+        self.was_run_renamed = False
         self.unsaved_options.clear()
         self.in_use = self.needed_features()
         self.stored |= self.in_use
@@ -338,6 +346,7 @@ class Project(RuleBasedStateMachine):
     @rule()
     def edit_plugin(self) -> None:
         self.shift = (self.shift + 1) % 3
+        self.record_plugin_change("edit")
 
     @rule()
     def change_weights(self) -> None:
@@ -346,17 +355,20 @@ class Project(RuleBasedStateMachine):
     @rule(copy=st.booleans())
     def move_project(self, copy: bool) -> None:
         target = self.new_folder()
-        (shutil.copytree if copy else shutil.move)(self.folder, target)
+        # A copy of a run that has just been renamed could mean the labels of either project, so `fit` would refuse it.
+        (shutil.copytree if copy and not self.was_run_renamed else shutil.move)(self.folder, target)
         self.run = target / self.run.relative_to(self.folder)
         if self.video_folder.is_relative_to(self.folder):
             self.video_folder = target / self.video_folder.relative_to(self.folder)
         self.folder = target
+        self.record_plugin_change("move")
         self.restart_python()
 
     @rule()
     def move_run(self) -> None:
         if self.refit():
             self.run = self.run.rename(self.folder / f"run {self.new_number()}")
+            self.was_run_renamed = True
 
     @rule()
     def move_videos(self) -> None:
@@ -508,7 +520,7 @@ def test_an_encoder_error_is_not_blamed_on_the_video(project: Project) -> None:
 @pytest.mark.slow
 def test_an_export_is_loaded_by_its_folder(project: Project) -> None:
     project.start("clips")
-    with pytest.raises(UserError, match="does not exist"):
+    with pytest.raises(UserError, match=r"export is missing\.$"):
         load_model(project.folder / "export")
     with pytest.raises(UserError, match="holds no model"):
         load_model(project.folder)
