@@ -215,7 +215,7 @@ def _table(report: Report, results: Sequence[Result]) -> Table:
 
         if any(result.at_chance):
             scope = "" if all(result.at_chance) else f" with {sum(result.at_chance)} of {len(result.at_chance)} seeds"
-            text = f"Not significantly better than always guessing the most frequent class{scope} (95% CI)."
+            text = f"Not significantly above chance{scope} (95% CI), which is the share of the most frequent class."
             row.caveat_marks.append(footnotes.mark(text))
         failure = stem_failure(report, result.experiment)
         if failure:
