@@ -83,3 +83,14 @@ def test_a_training_starts_from_a_model_of_distill(name: str, monkeypatch: pytes
     with pytest.raises(InterruptedError) as caught:
         run(["distill", "clips", "-o", "next", "--init-from", name])
     assert yaml.safe_load(str(caught.value))["distillations"]["mine"]["init_from"] == str(baseline)
+
+
+@pytest.mark.parametrize(
+    ("name", "may_be_hub_id"),
+    [("timm/resnet18.a1_in1k", True), ("runs/first/export", False), ("/export", False), ("run/a.safetensors", False)],
+)
+def test_only_a_possible_hub_id_is_referred_to_fit(name: str, may_be_hub_id: bool) -> None:
+    with pytest.raises(UserError) as error:
+        locate_model(name)
+
+    assert ("--backbone" in str(error.value)) == may_be_hub_id

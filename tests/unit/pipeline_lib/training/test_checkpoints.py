@@ -6,6 +6,7 @@ import sys
 import time
 from contextlib import suppress
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 import torch
@@ -184,6 +185,22 @@ def test_the_log_is_restored_from_the_checkpoint(tmp_path):
         resumed.write(2, {"total": 1.5})
         resumed.state()
     assert log.path.read_text() == '{"step": 1, "total": 2.0}\n{"step": 2, "total": 1.5}\n'
+
+
+def test_only_a_full_disk_is_tolerated_when_the_log_is_checkpointed(tmp_path, monkeypatch):
+    # Filling a real disk requires root, and is left to test_disk_full.py.
+    write_bytes = Mock()
+    monkeypatch.setattr("pipeline_lib.training.metrics_log.write_bytes", write_bytes)
+    log = metrics_log(tmp_path)
+
+    with log.open(0):
+        log.write(1, {"total": 2.0})
+        write_bytes.side_effect = OSError(errno.ENOSPC, "No space left on device")
+        assert json.loads(log.state()["log"]) == {"step": 1, "total": 2.0}
+
+        write_bytes.side_effect = OSError(errno.EACCES, "Permission denied")
+        with pytest.raises(PermissionError):
+            log.state()
 
 
 def test_tensorboard_keeps_the_resumed_step_and_drops_earlier_runs(tmp_path):
