@@ -4,16 +4,20 @@ No existing library covers this. pooch and parfive cannot resume. pypdl can, but
 retries without backoff and does not report why a download failed.
 """
 
+import bz2
+import gzip
 import hashlib
+import lzma
 import os
 import re
 import shutil
 import subprocess
 import tarfile
+from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from functools import partial
 from pathlib import Path, PurePosixPath
-from typing import Any, Self
+from typing import Any, BinaryIO
 
 import urllib3
 from urllib3 import exceptions
@@ -33,33 +37,64 @@ from pipeline_lib.utils.errors import NO_ROOM, UserError, is_full
 from pipeline_lib.utils.network import proxy_of
 from pipeline_lib.video.ffmpeg import FORMATS, PROTOCOLS, ffmpeg_executable
 
-# Extended header types (GNU long names, PAX), which tarfile reads fully into memory.
-DESCRIPTIONS = b"LKxgX"
 MAX_HEADER_BYTES = 1 << 20
 MAX_FILE_BYTES = 1 << 40
+# The function that opens a compressed archive, by the first bytes of the file.
+DECOMPRESSORS: dict[bytes, Callable[[Path], Any]] = {
+    b"\x1f\x8b\x08": gzip.open,
+    b"BZh": bz2.open,
+    b"\xfd7zXZ\x00": lzma.open,
+}
 
 
-class _Member(tarfile.TarInfo):
-    @classmethod
-    def frombuf(cls, buf: bytes | bytearray, encoding: str, errors: str) -> Self:
-        member = super().frombuf(buf, encoding, errors)
-        max_size = MAX_HEADER_BYTES if member.type in DESCRIPTIONS else MAX_FILE_BYTES
-        if not 0 <= member.size <= max_size:
-            raise tarfile.ReadError(f"the header of {member.name!r} claims {member.size} bytes")
-        return member
+def _open_decompressed(archive: Path) -> BinaryIO:
+    """Open a plain, gzip, bzip2 or xz tar archive as a stream of its tar blocks."""
+    with open(archive, "rb") as file:
+        first_block = file.read(tarfile.BLOCKSIZE)
+    # A plain archive starts with the name of its first member, which may look like a signature.
+    is_plain = first_block[257:262] == b"ustar"
+    for signature, open_compressed in DECOMPRESSORS.items():
+        if first_block.startswith(signature) and not is_plain:
+            stream: BinaryIO = open_compressed(archive)
+            return stream
+    return open(archive, "rb")
 
 
-def _read_to_end(tar: tarfile.TarFile, session: DownloadSession) -> list[tuple[PurePosixPath, tarfile.TarInfo]]:
+class _HeaderReader:
+    """A stream that limits how much ``tarfile`` reads for the headers of one member.
+
+    ``tarfile`` keeps long names and PAX records in memory, and a small compressed archive can hold gigabytes of them.
+    """
+
+    def __init__(self, stream: BinaryIO) -> None:
+        self._stream = stream
+        self.seek = stream.seek
+        self.tell = stream.tell
+        self.remaining = MAX_HEADER_BYTES
+
+    def read(self, size: int) -> bytes:
+        if not 0 <= size <= self.remaining:
+            raise tarfile.ReadError(f"the header of a member is larger than {MAX_HEADER_BYTES} bytes")
+        self.remaining -= size
+        return self._stream.read(size)
+
+
+def _read_to_end(stream: BinaryIO, session: DownloadSession) -> list[tuple[PurePosixPath, tarfile.TarInfo]]:
     """Validate and list an archive's files, reading to the end so that the gzip, bzip2 or xz checksum is verified."""
     files = []
+    headers: Any = _HeaderReader(stream)
+    tar = tarfile.TarFile(fileobj=headers)
     for member in tar:
         session.wait()
+        headers.remaining = MAX_HEADER_BYTES
+        if not 0 <= member.size <= MAX_FILE_BYTES:
+            raise tarfile.ReadError(f"the header of {member.name!r} claims {member.size} bytes")
         if not (member.isreg() or member.isdir()) or member.issparse():
             raise FailedError(f"refused: the archive's member {member.name!r} is a link or another special file")
         if member.isreg():
             files.append((relative_path(member.name), member))
+
     # tarfile treats a corrupt header as the end of the archive. The real end marker is two zero blocks.
-    stream: Any = tar.fileobj
     stream.seek(tar.offset)
     if stream.read(2 * tarfile.BLOCKSIZE) != bytes(2 * tarfile.BLOCKSIZE) or not files:
         raise tarfile.ReadError("a header or the end is missing, cut or damaged")
@@ -78,13 +113,16 @@ def extract(archive: Path, session: DownloadSession) -> list[str]:
     """
     with ExitStack() as stack:
         try:
-            tar = stack.enter_context(tarfile.open(archive, tarinfo=_Member))
-            files = _read_to_end(tar, session)
+            stream = stack.enter_context(_open_decompressed(archive))
+            files = _read_to_end(stream, session)
         except OutcomeError:
             raise
         except Exception as error:  # malformed input can raise anything in the parsers
             raise FailedError(f"no sound tar archive: {error}") from error
+
         session.require_space(sum(member.size for _, member in files))
+        stream.seek(0)
+        tar = tarfile.TarFile(fileobj=stream)
         tmp_path = archive.with_name(f".{archive.name}.member")
         stack.callback(tmp_path.unlink, missing_ok=True)
         for target, member in [(session.target_path(path), member) for path, member in files]:

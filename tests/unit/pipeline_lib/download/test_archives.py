@@ -5,6 +5,7 @@ import io
 import random
 import tarfile
 import threading
+import tracemalloc
 from pathlib import Path
 
 import pytest
@@ -13,7 +14,7 @@ from hypothesis import strategies as st
 
 from pipeline_lib.config.download import Download
 from pipeline_lib.download.session import DownloadSession, FailedError, StoppedError
-from pipeline_lib.download.transfer import extract
+from pipeline_lib.download.transfer import MAX_HEADER_BYTES, extract
 
 
 def member(name: str, kind: bytes = tarfile.REGTYPE, target: str = "", content: bytes = b"x") -> tuple:
@@ -130,8 +131,8 @@ def test_a_premature_end_of_archive_marker_is_an_error(tmp_path):
         (tarfile.REGTYPE, 10**18, "huge.mp4.*1000000000000000000"),
         (tarfile.REGTYPE, 10**11, "unexpected end of data"),
         # These would be read into memory.
-        (tarfile.XHDTYPE, 10**9, "claims 1000000000 bytes"),
-        (tarfile.GNUTYPE_LONGNAME, 10**9, "claims 1000000000 bytes"),
+        (tarfile.XHDTYPE, 10**9, "header"),
+        (tarfile.GNUTYPE_LONGNAME, 10**9, "header"),
         # A sparse file may contain less data than its declared size.
         (tarfile.GNUTYPE_SPARSE, 512, "refused: .* special file"),
     ],
@@ -145,6 +146,39 @@ def test_a_huge_declared_size_is_refused_without_allocating_it(tmp_path, kind, s
         with pytest.raises(FailedError, match=message):
             run(tmp_path, tmp_path / "part_0.tar")
     assert not list((tmp_path / "out").iterdir())
+
+
+@pytest.mark.parametrize("tar_format", [tarfile.GNU_FORMAT, tarfile.PAX_FORMAT], ids=["gnu", "pax"])
+@pytest.mark.parametrize("position", [0, 1])
+def test_a_compressed_header_is_not_expanded_in_memory(tmp_path, tar_format, position):
+    """Unlike a truncated archive, this one has all the bytes that its header declares."""
+    members = [member("good.mp4")]
+    members.insert(position, member("a" * 32 * MAX_HEADER_BYTES))
+    path = tmp_path / "part_0.tar"
+    with tarfile.open(path, "w:gz", format=tar_format, compresslevel=1) as tar:
+        for info, content in members:
+            tar.addfile(info, content)
+
+    tracemalloc.start()
+    try:
+        with pytest.raises(FailedError, match="header"):
+            run(tmp_path, path)
+        _, peak_bytes = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert peak_bytes < 4 * MAX_HEADER_BYTES
+
+
+def test_the_limit_on_headers_applies_to_each_member_and_not_to_its_content(tmp_path):
+    members = [member(f"{number}.mp4", content=bytes(2 * MAX_HEADER_BYTES)) for number in range(3)]
+    for info, _ in members:
+        info.pax_headers = {"comment": "a" * (MAX_HEADER_BYTES // 2)}
+    assert run(tmp_path, archive(tmp_path, *members)) == 3
+    assert (tmp_path / "out/2.mp4").stat().st_size == 2 * MAX_HEADER_BYTES
+
+
+def test_a_name_that_looks_like_a_signature_is_not_taken_for_compression(tmp_path):
+    assert run(tmp_path, archive(tmp_path, member("BZh91AY.mp4"))) == 1
 
 
 def test_nothing_is_written_through_a_symlink_in_the_destination(tmp_path):
