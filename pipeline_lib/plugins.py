@@ -6,14 +6,15 @@ import inspect
 import os
 import sys
 import traceback
-from collections.abc import Callable, Iterable, Sequence
-from functools import cache
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from functools import cache, partial
 from importlib.metadata import entry_points
 from importlib.util import find_spec
 from pathlib import Path
-from typing import Any, NamedTuple, TypeVar
+from types import SimpleNamespace
+from typing import Any, NamedTuple, TypeVar, get_type_hints
 
-from pydantic import create_model
+from pydantic import ConfigDict, PydanticUserError, create_model
 
 from pipeline_lib.artifacts.fingerprint import PLUGIN_PREFIX
 from pipeline_lib.artifacts.plugin_edits import RESTART, check_unedited, record_import
@@ -31,6 +32,9 @@ EXCLUDE_FROM_FINGERPRINT = True
 
 Function = TypeVar("Function", bound=Callable[..., Any])
 Options = TypeVar("Options", bound=Section)
+
+# An option may accept more than YAML can express, as in `activation: str | nn.Module`.
+_ANY_TYPE = ConfigDict(arbitrary_types_allowed=True)
 
 
 class Video(NamedTuple):
@@ -83,7 +87,7 @@ def register_model(name: str, *, layers: Sequence[str], head: str | None = None)
                 raise UserError(f"model `{name}`: the argument `{key}` needs a default.")
         options.endpoints = tuple(layers)
         options.head_name = head
-        options.takes_dropout = "dropout" in inspect.signature(function).parameters
+        options.takes_dropout = "dropout" in _parameters(function)
         add_plugin("model", name, NETWORKS, Plugin(module, function, options))
         NETWORKS[name] = ModelEntry(module, options, {})
         return function
@@ -195,21 +199,71 @@ def add_plugin(kind: str, name: str, taken: Iterable[str], plugin: Plugin) -> No
 
 def _options(name: str, function: Callable[..., Any], base: type[Options], inputs: Sequence[str]) -> type[Options]:
     """Build a config class from the arguments of ``function`` that are not ``inputs`` and that YAML can express."""
-    parameters = inspect.signature(function, eval_str=True).parameters
+    parameters = _parameters(function)
     for key in inputs:
         if key not in parameters:
             raise UserError(f"`{name}` must take the arguments {', '.join(inputs)}; `{key}` is missing.")
+
     fields: dict[str, Any] = {}
     for key, parameter in parameters.items():
         default = ... if parameter.default is parameter.empty else parameter.default
         is_variadic = parameter.kind in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD)
         if key in inputs or key in base.model_fields or is_variadic or callable(default):
             continue
-        annotation = parameter.annotation
-        if annotation is parameter.empty:
-            annotation = Any if default is ... or default is None else type(default)
-        fields[key] = (annotation, default)
-    return create_model(name, __base__=base, **fields)
+
+        option_type = _option_type(name, function, parameter)
+        if _yaml_can_express(option_type):
+            fields[key] = (option_type | None if default is None else option_type, default)
+        elif default is ...:
+            raise UserError(f"`{name}`: YAML cannot express the type of the argument `{key}`, so it needs a default.")
+    return create_model(name, __base__=base, __cls_kwargs__=dict(_ANY_TYPE), **fields)
+
+
+def _parameters(function: Callable[..., Any]) -> Mapping[str, inspect.Parameter]:
+    """Return the parameters of a function or class, even if their annotations use names that are not defined."""
+    if sys.version_info >= (3, 14):
+        import annotationlib
+
+        return inspect.signature(function, annotation_format=annotationlib.Format.FORWARDREF).parameters
+    return inspect.signature(function).parameters
+
+
+def _option_type(name: str, function: Callable[..., Any], parameter: inspect.Parameter) -> Any:
+    """Evaluate the annotation of one parameter. If there is none that can be evaluated, use its default's type."""
+    if parameter.annotation is not parameter.empty:
+        annotated = SimpleNamespace(__annotations__={parameter.name: parameter.annotation})
+        try:
+            return get_type_hints(annotated, _globals_of(function), include_extras=True)[parameter.name]
+        except (NameError, AttributeError, SyntaxError, TypeError) as error:
+            # Typically the annotation uses a name that is only imported under `if TYPE_CHECKING`.
+            if parameter.default is parameter.empty:
+                raise UserError(
+                    f"`{name}`: the type of the argument `{parameter.name}` cannot be evaluated ({error}). Import it "
+                    "at run time, or give the argument a default."
+                ) from None
+
+    if parameter.default is parameter.empty or parameter.default is None:
+        return Any
+    return type(parameter.default)
+
+
+def _globals_of(function: Any) -> dict[str, Any]:
+    """Return the global names that the annotations of a function, a class or a ``partial`` of them can use."""
+    while isinstance(function, partial):
+        function = function.func
+    if inspect.isclass(function):
+        function = function.__init__
+    return getattr(inspect.unwrap(function), "__globals__", {})
+
+
+def _yaml_can_express(option_type: Any) -> bool:
+    """Return whether a type has values other than None that can be written in YAML."""
+    try:
+        model = create_model("Option", __config__=_ANY_TYPE, value=(option_type, ...))
+        schema = model.model_json_schema()["properties"]["value"]
+    except PydanticUserError:
+        return False
+    return bool(schema.get("type") != "null" and schema.get("anyOf") != [])
 
 
 @cache

@@ -161,6 +161,87 @@ def test_a_bad_plugin_is_refused(example: Example, folder: Path, old: str, new: 
         example()
 
 
+HINTS = """
+{future}
+import typing
+from typing import TYPE_CHECKING, Callable, Literal
+
+import torch
+from torch import nn
+
+from flowdistill import register_model, register_objective
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from torch import Tensor
+
+
+@register_objective("hinted")
+def hinted(batch: {tensors}, student, {argument}) -> {tensors}:
+    pass
+
+
+@register_model("hinted", layers=["stem"])
+class Hinted(nn.Module):
+    def __init__(self, num_classes: {tensors}, in_channels: int, {argument}) -> None:
+        pass
+"""
+ANNOTATIONS = [
+    pytest.param({"future": "from __future__ import annotations", "tensors": "dict[str, Tensor]"}, id="future"),
+    pytest.param({"future": "", "tensors": "dict[str, 'Tensor']"}, id="quoted"),
+]
+if sys.version_info >= (3, 14):
+    ANNOTATIONS.append(pytest.param({"future": "", "tensors": "dict[str, Tensor]"}, id="deferred"))
+
+
+@pytest.mark.parametrize("style", ANNOTATIONS)
+@pytest.mark.parametrize(
+    ("argument", "accepted", "refused"),
+    [
+        ("x: float = 1", 0.5, "half"),
+        ("x: Literal['a', 'b'] = 'a'", "b", "c"),
+        ("x: typing.Optional['int'] = None", 2, "two"),
+        ("x: int = None", 2, "two"),
+        ("x: str | nn.Module = 'relu'", "gelu", 3),
+        ("x: 'Sequence[int]' = (1, 2)", (3,), 3),
+    ],
+)
+def test_only_the_type_hints_of_options_matter(folder: Path, style, argument: str, accepted, refused) -> None:
+    (folder / "lab_hints.py").write_text(HINTS.format(argument=argument, **style))
+    plugins.load_plugins([folder / "lab_hints.py"])
+    for kind in ("objective", "model"):
+        options = PLUGINS[kind]["hinted"].options
+        assert options().x != options(x=accepted).x == accepted
+        with pytest.raises(ValueError, match="x"):
+            options(x=refused)
+
+
+@pytest.mark.parametrize("style", ANNOTATIONS)
+@pytest.mark.parametrize(
+    "argument",
+    [
+        "x: nn.Module | None = None",
+        "x: torch.dtype | torch.device | None = None",
+        "x: list[torch.Tensor] | None = None",
+        "x: Callable[..., nn.Module] | None = None",
+        "x=torch.float32",
+    ],
+)
+def test_an_argument_that_yaml_cannot_express_is_not_an_option(folder: Path, style, argument: str) -> None:
+    (folder / "lab_hints.py").write_text(HINTS.format(argument=argument, **style))
+    plugins.load_plugins([folder / "lab_hints.py"])
+    assert not any("x" in PLUGINS[kind]["hinted"].options.model_fields for kind in ("objective", "model"))
+
+
+@pytest.mark.parametrize("style", ANNOTATIONS)
+@pytest.mark.parametrize("argument", ["mask: torch.Tensor", "mask: 'Tensor'"])
+def test_an_unusable_argument_without_a_default_is_named(folder: Path, style, argument: str) -> None:
+    (folder / "lab_hints.py").write_text(HINTS.format(argument=argument, **style))
+    with pytest.raises(UserError, match=r"lab_hints\.py:\d+.*`mask`"):
+        plugins.load_plugins([folder / "lab_hints.py"])
+
+
 @pytest.mark.parametrize("value", [["missing.py"], "my_lab.py", [3]])
 def test_bad_plugin_lists_name_their_key(example: Example, value: Any) -> None:
     with pytest.raises(UserError, match=r"my\.yaml: plugins:"):
