@@ -8,13 +8,12 @@ from pathlib import Path
 
 import pytest
 from hypothesis import Phase, settings
+from surroundings import isolate
 
 from pipeline_lib.artifacts.progress import log_to_stderr
 
-# Idle threads must sleep instead of spinning, because the test processes share the cores. OpenMP and OpenBLAS read
-# these variables when they are loaded.
-os.environ.setdefault("OMP_WAIT_POLICY", "PASSIVE")
-os.environ.setdefault("OPENBLAS_THREAD_TIMEOUT", "4")
+# The numerical libraries read their variables when they are loaded, so nothing above may import them.
+isolate()
 
 # Importing torch and loading a configuration create millions of objects, which the default threshold scans many times.
 gc.set_threshold(50_000)
@@ -40,7 +39,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     for item in items:
-        if item.get_closest_marker("slurm"):
+        if item.get_closest_marker("slurm") or item.get_closest_marker("gpu"):
             item.add_marker(pytest.mark.slow)
         if "soak" in item.keywords and not config.getoption("--soak"):
             item.add_marker(pytest.mark.skip(reason="runs in make soak"))
@@ -49,7 +48,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         if "media" in item.fixturenames:
             item.add_marker(pytest.mark.media)
         if item.get_closest_marker("media") and not MEDIA.is_dir():
-            item.add_marker(pytest.mark.skip(reason=f"no real media at {MEDIA}; set PIPELINE_MEDIA"))
+            item.add_marker(pytest.mark.skip(reason="needs real videos; set PIPELINE_MEDIA (CONTRIBUTING.md)"))
 
 
 @pytest.hookimpl(wrapper=True)
@@ -89,7 +88,7 @@ def shared_prober() -> Iterator[None]:
 
 @pytest.fixture(scope="session", autouse=True)
 def private_approvals(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
-    """Keep the plug-ins that tests name out of the developer's own list of trusted code."""
+    """Give each worker its own list of trusted plug-ins, on Windows too."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("XDG_STATE_HOME", str(tmp_path_factory.mktemp("state")))
         yield

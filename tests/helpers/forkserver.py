@@ -76,6 +76,18 @@ def ask(path: str, arguments: list[str]) -> int:
     return program.status()
 
 
+def _write_script(socket_path: Path) -> Path:
+    """Write the replacement for ``python`` next to its server's socket, and return its path."""
+    from shlex import quote
+
+    program = socket_path.with_name("python")
+    program.write_text(
+        SCRIPT.format(python=quote(sys.executable), file=quote(__file__), socket=quote(str(socket_path)))
+    )
+    program.chmod(0o755)
+    return program
+
+
 @functools.cache
 def warm_process() -> str:
     """Start the server unless it is running, and return its socket. It ends with the pytest session."""
@@ -96,9 +108,7 @@ def warm_process() -> str:
     path = folder / "socket"
     with FileLock(folder / "lock"):
         if not path.exists():
-            program = folder / "python"
-            program.write_text(SCRIPT.format(python=sys.executable, file=__file__, socket=path))
-            program.chmod(0o755)
+            _write_script(path)
 
             environment = os.environ | {"PYTHONPATH": str(REPOSITORY), "OMP_WAIT_POLICY": "PASSIVE"}
             command = [sys.executable, __file__, "serve", str(path), str(owner)]
@@ -123,9 +133,7 @@ def separate_python(folder: Path, environment: dict[str, str]):
     import time
 
     path = folder / "socket"
-    program = folder / "python"
-    program.write_text(SCRIPT.format(python=sys.executable, file=__file__, socket=path))
-    program.chmod(0o755)
+    program = _write_script(path)
     with subprocess.Popen([sys.executable, __file__, "serve", path, str(os.getpid())], env=environment) as process:
         try:
             while not path.exists() and process.poll() is None:

@@ -5,7 +5,7 @@ import os
 import socket
 import sys
 from collections.abc import Callable
-from multiprocessing.context import ForkServerProcess
+from multiprocessing.context import ForkServerContext, ForkServerProcess
 from pathlib import Path
 
 from packed_set import PackedSet
@@ -14,11 +14,16 @@ from pipeline_lib.artifacts.progress import log_to_stderr
 from pipeline_lib.config.job_specs import TrainingSpec
 
 
-def start(work: Callable[..., None], *arguments: object) -> ForkServerProcess:
-    """Run a module-level function in a process forked from a server that has already imported torch."""
+def preloaded_context() -> ForkServerContext:
+    """Return a context whose processes are forked from a server that has already imported torch."""
     context = multiprocessing.get_context("forkserver")
     context.set_forkserver_preload(["pipeline_lib.training.train", "torch.utils.tensorboard"])
-    process = context.Process(target=work, args=arguments)
+    return context
+
+
+def start(work: Callable[..., None], *arguments: object) -> ForkServerProcess:
+    """Run a module-level function in a new process, which inherits nothing from this one."""
+    process = preloaded_context().Process(target=work, args=arguments)
     process.start()
     return process
 
@@ -28,8 +33,8 @@ def run_command(words: list[str], log: Path) -> None:
     from flowdistill.__main__ import main
 
     os.setsid()
-    # Fork the data loader workers, as a normal process on Linux does.
-    multiprocessing.set_start_method("fork", force=True)
+    # Start the data loader workers as a normal process does, and not with the method that has started this one.
+    multiprocessing.set_start_method(None, force=True)
     with open(log, "wb") as file:
         os.dup2(file.fileno(), 2)
     sys.exit(main(words))

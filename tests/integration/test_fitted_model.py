@@ -3,6 +3,7 @@
 import json
 import os
 import re
+import shlex
 import shutil
 import socket
 import subprocess
@@ -181,9 +182,8 @@ def phone_video(fitted: Path) -> Path:
 @pytest.mark.usefixtures("phone_video")
 def test_the_commands_of_the_serving_tutorial_keep_a_phone_video_upright() -> None:
     def shell(command: str) -> str:
-        functions = f'flowdistill() {{ {sys.executable} -m flowdistill "$@"; }}; python() {{ {sys.executable} "$@"; }}'
         environment = os.environ | {"PYTHONPATH": os.pathsep.join(sys.path)}
-        command = f"{functions}\n{command}".replace("ffmpeg ", f"{ffmpeg_executable()} ")
+        command = command.replace("ffmpeg ", f"{shlex.quote(ffmpeg_executable())} ")
         return subprocess.check_output(["bash", "-eo", "pipefail", "-c", command], env=environment, text=True)
 
     texts = [block.text for block in blocks(REPOSITORY / "docs/serving.md")]

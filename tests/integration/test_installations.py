@@ -13,11 +13,9 @@ from pathlib import Path
 
 import pytest
 from small_project import Outcome, Project
+from surroundings import require
 
 pytestmark = pytest.mark.slow
-needs_micromamba = pytest.mark.skipif(
-    not shutil.which("micromamba"), reason="needs micromamba, to install from conda-forge"
-)
 
 BASELINE = "output/experiments/baseline_demo/1-0/weights.safetensors"
 
@@ -28,6 +26,7 @@ def cache(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 def conda_environment(prefix: Path, package: str) -> Path:
+    require("micromamba")
     if not (prefix / "bin/python").exists():
         subprocess.run(["micromamba", "create", "-qy", "-p", prefix, "-c", "conda-forge", package], check=True)
     return prefix / "bin"
@@ -86,8 +85,7 @@ def test_a_storage_provider_is_refused(sources: Project, tmp_path: Path, monkeyp
     assert done.returncode != 0 and "error: Storage providers" in done.stderr and "Traceback" not in done.stderr
 
 
-@needs_micromamba
-@pytest.mark.parametrize("version", ["3.12", "3.13"])
+@pytest.mark.parametrize("version", ["3.11", "3.12", "3.13", "3.14"])
 def test_another_python_version_detects_no_code_change(repository: Path, cache: Path, version: str) -> None:
     python = conda_environment(cache / f"python-{version}", f"python={version}") / "python"
     script = "from pipeline_lib.artifacts.fingerprint import *; print(sorted(package_hashes(PACKAGE).items()))"
@@ -99,7 +97,6 @@ def test_another_python_version_detects_no_code_change(repository: Path, cache: 
     assert hashes[0] == hashes[1]
 
 
-@needs_micromamba
 @pytest.mark.timeout(3600)
 def test_the_demo_runs_in_conda_environments(
     sources: Project, cache: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

@@ -18,6 +18,7 @@ import pandas as pd
 import pytest
 import urllib3
 from s3_server import BUCKET, SECRET_KEY, S3Server
+from surroundings import require
 
 from flowdistill.frames.sliding_windows import VideoReader
 from pipeline_lib.artifacts.layout import Layout
@@ -44,8 +45,7 @@ FRAMES = FramesSpec(dataset="own", frame_format="small", frames=FrameFormat(shor
 def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[S3Server]:
     weed = shutil.which("weed")
     if weed is None:
-        if not shutil.which("micromamba"):
-            pytest.skip("needs SeaweedFS's `weed`, or micromamba to install it from conda-forge")
+        require("micromamba")
         prefix = tmp_path_factory.mktemp("seaweedfs") / "environment"
         subprocess.run(["micromamba", "create", "-qy", "-p", prefix, "-c", "conda-forge", "seaweedfs"], check=True)
         weed = prefix / "bin" / "weed"
@@ -123,6 +123,7 @@ def test_manifest_and_frames_equal_those_of_local_files(url: str, videos: Path, 
 
 @pytest.fixture
 def google_url(videos: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest) -> str:
+    require("openssl")
     with socket.create_server(("127.0.0.1", 0)) as probe:
         port = probe.getsockname()[1]
     options = ["--host=127.0.0.1", f"--port={port}", "--in-memory", f"--default-bucket={BUCKET}"]

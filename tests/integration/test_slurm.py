@@ -2,6 +2,7 @@
 
 import os
 import re
+import shlex
 import shutil
 import signal
 import subprocess
@@ -22,6 +23,7 @@ from loopback_server import Resource, loopback_server
 from safetensors.torch import load_file
 from small_fit import write_video
 from small_project import Project, Run, wait_for
+from surroundings import require
 
 from flowdistill.workflow.doctor import Doctor
 from pipeline_lib.artifacts.job_status import read_job_status
@@ -69,6 +71,7 @@ def trained(sources: Project, tmp_path_factory: pytest.TempPathFactory) -> tuple
 @pytest.fixture
 def longer(trained: tuple[Project, str], tmp_path: Path) -> Iterator[Project]:
     """Yield a copy of the project whose single-process training runs long enough to be disturbed."""
+    require("pkill")
     project = trained[0].copy(tmp_path / "project")
     project.edit("small.yaml", "    steps: 10\n", f"    steps: {LONG}\n")
     slurm.site_profile(project)
@@ -539,7 +542,7 @@ def test_an_array_of_flow_commands_computes_each_video_once_and_survives_a_kille
     for seed in range(num_videos):
         frames = np.random.default_rng(seed).integers(0, 256, (num_frames, 48, 64, 3), np.uint8)
         write_video(tmp_path / f"videos/{seed}.mp4", frames)
-    command = f"{sys.executable} -m flowdistill flow videos -o rawframes --method dis --cores 1"
+    command = f"{shlex.quote(sys.executable)} -m flowdistill flow videos -o rawframes --method dis --cores 1"
     submit = ["sbatch", "--parsable", "--array=1-3", "--mem=1G", "--output=%a.log", "--wrap", command]
     job = subprocess.run(submit, cwd=tmp_path, check=True, capture_output=True, text=True).stdout.strip()
 

@@ -14,6 +14,7 @@ import numpy as np
 import pandas as pd
 import pytest
 from documents import REPOSITORY, blocks
+from surroundings import require
 
 from flowdistill import FitResult, load_model
 from flowdistill.__main__ import main
@@ -133,12 +134,11 @@ player.readyState ? click() : player.addEventListener("loadedmetadata", click);
 
 @pytest.mark.events
 def test_a_click_in_the_timeline_seeks(recordings: Path) -> None:
-    if not (chromium := shutil.which("chromium")):
-        pytest.skip("no `chromium` on PATH, and pip cannot install one: apt-get install chromium")
+    require("chromium")
     page = recordings / "clicked.html"
     page.write_text((recordings / "timeline.html").read_text("utf-8") + CLICK, "utf-8")
 
     options = ["--headless", "--no-sandbox", "--virtual-time-budget=10000", "--dump-dom"]
-    document = subprocess.check_output([chromium, *options, page.as_uri()], encoding="utf-8")
+    document = subprocess.check_output(["chromium", *options, page.as_uri()], encoding="utf-8")
     (position,) = re.findall(r"<title>position (.*?)</title>", document)
     assert float(position) == pytest.approx(0.75, abs=0.01)

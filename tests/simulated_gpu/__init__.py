@@ -21,18 +21,31 @@ from importlib.metadata import distribution, version
 from pathlib import Path
 from unittest.mock import patch
 
+import pytest
+from surroundings import require
+
 from pipeline_lib.utils.caches import private_folder
 
 HERE = Path(__file__).parent
 COUNTERS = ("launches", "syncs", "captures", "replays", "collectives", "devices_used")
 
 
+@cache
 def build() -> Path:
-    """Compile ``driver.c`` once, with a stub that returns success for every other function that is called."""
+    """Compile ``driver.c`` once, with a stub that returns success for every other function that is called.
+
+    The current test is skipped if this machine cannot build it.
+    """
+    site = Path(distribution("torch").locate_file(""))
+    if not (site / "torch/lib/libc10_cuda.so").exists():
+        pytest.skip("needs PyTorch's CUDA build to simulate a GPU; `make install` provides it on Linux")
+    require("gcc", "nm")
+    if subprocess.run(["gcc", "-E", "-include", "stdlib.h", "-xc", os.devnull], capture_output=True).returncode:
+        pytest.skip("needs the headers of the C library; install them with `apt install libc6-dev`")
+
     key = hashlib.sha256((HERE / "driver.c").read_bytes() + Path(__file__).read_bytes()).hexdigest()[:16]
     folder = private_folder() / f"simulated-gpu-{version('torch')}-{key}"
     if not folder.exists():
-        site = Path(distribution("torch").locate_file(""))
         libraries = [*site.glob("torch/lib/lib*.so"), *site.glob("torchvision/_C*.so")]
         symbols = subprocess.check_output(["nm", "-Du", *libraries])
         symbols += (site / "triton/backends/nvidia/driver.c").read_bytes() + b" cuInit nvmlInit "

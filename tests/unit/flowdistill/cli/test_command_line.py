@@ -210,7 +210,9 @@ signal.signal(signal.SIGINT, signal.default_int_handler)
 os.register_at_fork(after_in_parent=lambda: signal.raise_signal(signal.SIGINT))
 entry.main = lambda: time.sleep(30) if os.fork() else os._exit(0)
 entry.script()"""
-    done = subprocess.run([sys.executable, "-c", code], cwd=repository, capture_output=True, text=True, check=False)
+    # Since 3.12, Python warns that this script forks while the thread that repeats the interrupt is running.
+    command = [sys.executable, "-W", "ignore:This process:DeprecationWarning", "-c", code]
+    done = subprocess.run(command, cwd=repository, capture_output=True, text=True, check=False)
     assert (done.returncode, done.stderr) == (-signal.SIGINT, "interrupted\n")
 
 

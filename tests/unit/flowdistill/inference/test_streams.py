@@ -2,7 +2,6 @@
 
 import io
 import math
-import shutil
 import socket
 import subprocess
 import sys
@@ -21,6 +20,7 @@ import pandas as pd
 import pytest
 from known_models import FORMAT, FPS, Pipe, clock_frames, color_meter, record
 from small_tree import HEIGHT, WIDTH, make_run, training_spec
+from surroundings import require
 
 from flowdistill import UserError, load_model
 from flowdistill.__main__ import main
@@ -91,8 +91,8 @@ def test_a_slow_consumer_gets_the_newest_window_of_a_live_stream() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(not shutil.which("mediamtx"), reason="needs the RTSP server mediamtx, e.g. from conda-forge")
 def test_the_log_of_an_rtsp_camera_survives_an_outage_a_kill_and_a_restart(tmp_path: Path) -> None:
+    require("mediamtx")
     make_run(Layout(tmp_path), training_spec("baseline"))
     address = free_address()
     url = f"rtsp://{address}/live"

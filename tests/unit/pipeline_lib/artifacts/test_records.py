@@ -9,6 +9,7 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 import torch
+from surroundings import require
 
 from pipeline_lib import __version__
 from pipeline_lib.artifacts import provenance
@@ -56,6 +57,7 @@ def test_library_versions_and_input_details_do_not_change_a_records_digest() -> 
 def test_provenance_records_the_commit_of_the_clone_and_not_of_an_enclosing_repository(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    require("git")
     git = ["git", "-C", str(tmp_path), "-c", "user.name=a", "-c", "user.email=a@example.org"]
     subprocess.run([*git, "init", "--quiet"], check=True)
     subprocess.run([*git, "commit", "--quiet", "--allow-empty", "--message", "a"], check=True)

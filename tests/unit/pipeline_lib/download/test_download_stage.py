@@ -15,6 +15,7 @@ from pathlib import Path
 import pytest
 from download_runs import CONTENT, causes, fetch, parts_left, settings, url_list
 from loopback_server import Resource, loopback_server
+from surroundings import require
 
 from pipeline_lib.artifacts.checksums import read_checked_json
 from pipeline_lib.config.download import Download
@@ -301,10 +302,11 @@ def disk(tmp_path):
     """Mount a file system of 1 MiB, and yield its folder."""
     folder = tmp_path / "disk"
     folder.mkdir()
+    require("mount")
     mounted = subprocess.run(["mount", "-t", "tmpfs", "-o", "size=1m", "none", str(folder)], capture_output=True)
     if mounted.returncode:
         # Only a separate file system can be filled safely, and containers forbid mounting even for root.
-        pytest.skip(f"a tmpfs cannot be mounted here: {mounted.stderr.decode().strip()}")
+        pytest.skip("needs a small file system; run it as root, with the permission to mount")
     yield folder
     subprocess.run(["umount", str(folder)], check=True)
 

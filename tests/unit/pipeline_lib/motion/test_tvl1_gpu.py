@@ -15,6 +15,7 @@ import numpy as np
 import pytest
 import torch
 from flow_fixtures import moving_frames
+from surroundings import on_real_gpu
 from tvl1_reference import defined_tvl1
 
 from pipeline_lib.config.data import Motion
@@ -209,8 +210,12 @@ def test_videos_of_mixed_sizes_solve_each_pair_once(monkeypatch: pytest.MonkeyPa
     assert solved == lengths
 
 
-@pytest.mark.skipif(not torch.cuda.is_available(), reason="no GPU here")
+@pytest.mark.gpu
 def test_the_captured_graph_matches_the_reference_on_a_gpu() -> None:
+    on_real_gpu(compare_the_captured_graph)
+
+
+def compare_the_captured_graph() -> None:
     from pipeline_lib.motion.tvl1.gpu import BatchedTVL1
 
     device = torch.device("cuda")

@@ -2,7 +2,6 @@
 
 import io
 import json
-import shutil
 import subprocess
 from collections.abc import Sequence
 from pathlib import Path
@@ -13,6 +12,7 @@ import pandas as pd
 import pytest
 from report_tree import reported
 from score_arrays import score_file
+from surroundings import require
 
 from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.config.job_specs import ReportedExperiment, ReportSpec
@@ -120,8 +120,8 @@ def test_latex_is_escaped_and_has_the_numbers(report: Report) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(shutil.which("pdflatex") is None, reason="needs pdflatex")
 def test_latex_compiles(report: Report, tmp_path: Path) -> None:
+    require("pdflatex")
     tables = results_file(report, "experiments", ".tex") + results_file(report, "differences", ".tex")
     document = rf"\documentclass{{article}}\usepackage{{booktabs}}\begin{{document}}{tables}\end{{document}}"
     (tmp_path / "paper.tex").write_text(document, encoding="utf-8")

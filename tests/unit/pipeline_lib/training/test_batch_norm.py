@@ -75,7 +75,6 @@ def forward_as_rank(name: str, images: list) -> list[list]:
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(torch.version.cuda is None, reason="this torch has no CUDA code to simulate")
 @pytest.mark.parametrize("name", ["resnet18", "efficientnet_b0"])
 def test_two_ranks_of_a_timm_network_normalize_as_one(name):
     network = timm_network(name)

@@ -5,6 +5,7 @@ from pathlib import Path
 
 import pytest
 from packed_set import make_packed_set, tiny_training
+from surroundings import require
 
 from pipeline_lib.training.train import train
 from pipeline_lib.training.trainer import Trainer
@@ -14,10 +15,11 @@ from pipeline_lib.training.trainer import Trainer
 def small_disk(tmp_path: Path) -> Iterator[Path]:
     folder = tmp_path / "disk"
     folder.mkdir()
+    require("mount")
     mounted = subprocess.run(["mount", "-t", "tmpfs", "-o", "size=12m", "tmpfs", str(folder)], capture_output=True)
     if mounted.returncode:
         # Only a separate file system can be filled safely. Mounting one requires root, and containers forbid it.
-        pytest.skip(f"a tmpfs cannot be mounted here: {mounted.stderr.decode().strip()}")
+        pytest.skip("needs a small file system; run it as root, with the permission to mount")
     yield folder
     subprocess.run(["umount", str(folder)], check=True)
 
