@@ -28,7 +28,7 @@ from pipeline_lib.config.data import FrameFormat, Motion
 from pipeline_lib.config.objectives import MotionDistillation
 from pipeline_lib.config.training import SamplingConfig
 from pipeline_lib.loading.columns import Column
-from pipeline_lib.loading.dataset import Batch, ClipReader, TrainingClips, clip_loader
+from pipeline_lib.loading.dataset import Batch, ClipLoader, ClipReader, TrainingClips
 from pipeline_lib.loading.index import ClipIndex
 from pipeline_lib.motion.base import create_method
 from pipeline_lib.motion.in_memory import JpegFlow
@@ -82,7 +82,7 @@ def batches(index: ClipIndex, num_batches: int, stock: bool) -> Iterator[Batch]:
     clips = TimedClips(ClipReader(index, ("rgb", "flow")), SAMPLING, seed=0, horizontal_flip=True)
     samples = np.arange(num_batches * BATCH_SIZE).reshape(-1, BATCH_SIZE).tolist()
     if not stock:
-        return clip_loader(clips, samples, num_workers=1)
+        return iter(ClipLoader(clips, samples, num_workers=1))
     loader = DataLoader(clips, batch_sampler=samples, num_workers=1, collate_fn=dict)
     return ({name: tensor.clone() for name, tensor in batch.items()} for batch in loader)
 

@@ -173,8 +173,12 @@ class Evaluator:
             batch_size = training.recipe.micro_batch_size or training.recipe.global_batch_size
             clips.clips_per_pass = min(clips.clips_per_pass, batch_size)
 
+        def is_done(row: int) -> bool:
+            return index.ids[row] in done
+
         with Progress(f"{title} {training.experiment}", len(index), "videos", initial=len(done)) as progress:
-            for video in video_outputs(clips, forward, device, self.num_workers, lambda row: index.ids[row] in done):
+            batches = clips.loader(self.num_workers, device, is_done)
+            for video in video_outputs(clips, forward, device, batches, is_done):
                 part.add(index.ids[video.row], *arrays(video))
                 progress.advance()
 

@@ -387,10 +387,8 @@ def prefetch_factor(num_workers: int, batch_bytes: int) -> int:
     return max(1, min(4, _WAITING_BYTES // max(1, num_workers * batch_bytes)))
 
 
-def clip_loader(
-    dataset: Dataset[Batch], batches: Iterable[Any], num_workers: int, pin_memory: bool = False, batch_bytes: int = 0
-) -> Iterator[Batch]:
-    """Start a DataLoader that loads whole batches, in order.
+class ClipLoader:
+    """Loads whole batches with a DataLoader, in order. The workers start as soon as an iterator is created.
 
     Args:
         dataset: Its ``__getitems__`` returns a collated batch.
@@ -398,22 +396,36 @@ def clip_loader(
         num_workers: Number of worker processes. With 0, this process decodes.
         pin_memory: Whether to pin the batches for a faster copy to the GPU.
         batch_bytes: Size of the largest batch, which limits the prefetch factor.
+        persistent_workers: Whether to keep the workers for the next iteration, until the loader is deleted.
     """
-    if num_workers:
-        # Stop OpenCV's threads. A forked worker inherits their locks but not the threads, and would deadlock.
-        cv2.setNumThreads(1)
-    # Numba's threads have the same problem but cannot be stopped, so avoid forking from this process.
-    context = worker_context() if num_workers and "numba" in sys.modules else None
 
-    loader = DataLoader(
-        _WholeBatches(dataset),
-        batch_size=None,
-        sampler=batches,
-        multiprocessing_context=context,
-        num_workers=num_workers,
-        collate_fn=shared if num_workers else lambda batch: batch,  # type: ignore[arg-type]
-        pin_memory=pin_memory,
-        prefetch_factor=prefetch_factor(num_workers, batch_bytes) if num_workers else None,
-        worker_init_fn=_prepare_worker,
-    )
-    return receive_batches(loader)
+    def __init__(
+        self,
+        dataset: Dataset[Batch],
+        batches: Iterable[Any],
+        num_workers: int,
+        pin_memory: bool = False,
+        batch_bytes: int = 0,
+        persistent_workers: bool = False,
+    ) -> None:
+        if num_workers:
+            # Stop OpenCV's threads. A forked worker inherits their locks but not the threads, and would deadlock.
+            cv2.setNumThreads(1)
+        # Numba's threads have the same problem but cannot be stopped, so avoid forking from this process.
+        context = worker_context() if num_workers and "numba" in sys.modules else None
+
+        self._loader = DataLoader(
+            _WholeBatches(dataset),
+            batch_size=None,
+            sampler=batches,
+            multiprocessing_context=context,
+            num_workers=num_workers,
+            collate_fn=shared if num_workers else lambda batch: batch,  # type: ignore[arg-type]
+            pin_memory=pin_memory,
+            prefetch_factor=prefetch_factor(num_workers, batch_bytes) if num_workers else None,
+            worker_init_fn=_prepare_worker,
+            persistent_workers=persistent_workers and num_workers > 0,
+        )
+
+    def __iter__(self) -> Iterator[Batch]:
+        return receive_batches(self._loader)

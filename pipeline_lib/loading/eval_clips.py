@@ -11,7 +11,7 @@ from torch.utils.data import Dataset
 
 from pipeline_lib.config.experiments import EvalConfig
 from pipeline_lib.config.training import SamplingConfig
-from pipeline_lib.loading.dataset import Batch, ClipReader, clip_loader
+from pipeline_lib.loading.dataset import Batch, ClipLoader, ClipReader
 from pipeline_lib.loading.index import ClipIndex
 from pipeline_lib.loading.sampling import ClipRequest, first_duplicates, video_requests
 
@@ -144,5 +144,11 @@ class ProtocolClips(Dataset[Batch]):
             # For a single video, setting up a DataLoader would be a large part of the latency.
             return ((clip_ids, self.__getitems__(clip_ids)) for clip_ids in self.reads(is_done))
         reads, sampler = itertools.tee(self.reads(is_done))
+        return zip(reads, self.batch_loader(sampler, num_workers, device), strict=True)
+
+    def batch_loader(
+        self, reads: Iterable[list[ClipId]], num_workers: int, device: torch.device, persistent_workers: bool = False
+    ) -> ClipLoader:
+        """Return a loader that yields one batch for each group of clips in ``reads``."""
         max_batch_bytes = 3 * PIXELS_PER_PASS * self.passes_per_read
-        return zip(reads, clip_loader(self, sampler, num_workers, device.type == "cuda", max_batch_bytes), strict=True)
+        return ClipLoader(self, reads, num_workers, device.type == "cuda", max_batch_bytes, persistent_workers)

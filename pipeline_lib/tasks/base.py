@@ -58,7 +58,7 @@ def video_outputs(
     clips: ProtocolClips,
     forward: Forward,
     device: torch.device,
-    num_workers: int = 0,
+    batches: Iterable[tuple[list[ClipId], Batch]] | None = None,
     is_done: Callable[[int], bool] = lambda _: False,
 ) -> Iterator[VideoOutputs]:
     """Run inference and yield each video as soon as its clips are done. Identical clips are computed once.
@@ -67,11 +67,14 @@ def video_outputs(
         clips: The clips of all videos.
         forward: Maps a normalized batch to one output per clip.
         device: Where the model runs.
-        num_workers: Number of DataLoader workers.
+        batches: The loaded clips, as ``clips.loader`` yields them. By default, this process loads them.
         is_done: Tells which index rows to skip. They are still computed if they share a forward pass with others.
     """
+    if batches is None:
+        batches = clips.loader(0, device, is_done)
+
     pending: dict[int, dict[int, Any]] = {}
-    for keys, loaded in clips.loader(num_workers, device, is_done):
+    for keys, loaded in batches:
         for computed, batch in clips.passes(keys, loaded):
             outputs = _forward_within_memory(clips, computed, batch, forward, device)
             for (row, clip), output in zip(computed, outputs, strict=True):

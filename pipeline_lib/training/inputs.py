@@ -22,8 +22,8 @@ from pipeline_lib.config.registry import TASKS, eval_modalities
 from pipeline_lib.config.training import Recipe
 from pipeline_lib.loading.dataset import (
     Batch,
+    ClipLoader,
     ClipReader,
-    clip_loader,
     directional_labels,
     micro_batch_samples,
 )
@@ -300,4 +300,4 @@ class MicroBatches:
     def _load(self, steps: range, slices: Sequence[tuple[int, int]]) -> Iterator[Batch]:
         sampler = micro_batch_samples(steps, self.plan.global_batch_size, slices)
         batch_bytes = self.clip_bytes * max(size for _, size in slices)
-        return clip_loader(self.clips, sampler, self.num_workers, self.pin_memory, batch_bytes)
+        return iter(ClipLoader(self.clips, sampler, self.num_workers, self.pin_memory, batch_bytes))

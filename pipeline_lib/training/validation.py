@@ -16,6 +16,7 @@ from torch import nn
 from pipeline_lib.config.experiments import EvalConfig
 from pipeline_lib.config.registry import eval_modalities
 from pipeline_lib.config.training import Recipe
+from pipeline_lib.loading.dataset import ClipLoader
 from pipeline_lib.loading.index import ClipIndex
 from pipeline_lib.models.build import autocast
 from pipeline_lib.tasks.base import Task, video_outputs
@@ -98,6 +99,7 @@ class Validation:
         self.clips = self.task.clips(
             self.index, CENTER_CLIP, self.recipe.sampling, modalities, local_rows, self.batch_size
         )
+        self._loader: ClipLoader | None = None
 
     @torch.no_grad()
     def run(self, module: nn.Module, step: int, device: torch.device, precision: str) -> dict[str, float]:
@@ -113,9 +115,17 @@ class Validation:
             Each metric's mean over the videos of all ranks, as ``validation_{name}``, and their number as
             ``validation_videos``.
         """
+        # The workers are kept between validations, because each one imports torch again unless it is forked.
+        reads = list(self.clips.reads())
+        if self._loader is None:
+            self._loader = self.clips.batch_loader(reads, self.num_workers, device, persistent_workers=True)
+
         with autocast(device, precision):
             forward = self.task.forward(module.network, self.modality)  # type: ignore[arg-type]
-            sums = self.task.sums(self.index, video_outputs(self.clips, forward, device, self.num_workers))
+            videos = video_outputs(self.clips, forward, device, zip(reads, self._loader, strict=True))
+            sums = self.task.sums(self.index, videos)
+        if step == max(self.steps):
+            self._loader = None
 
         total = self.ranks.sum(torch.tensor(list(sums.values()), dtype=torch.float64, device=device))
         metrics = dict(zip(sums, total.tolist(), strict=True))

@@ -28,7 +28,7 @@ from pipeline_lib.config.data import Motion
 from pipeline_lib.config.job_specs import EvaluationSpec, MotionSpec, TrainingSpec
 from pipeline_lib.config.objectives import BUILTIN_OBJECTIVES
 from pipeline_lib.evaluation.evaluate import evaluate
-from pipeline_lib.loading.dataset import clip_loader
+from pipeline_lib.loading.dataset import ClipLoader
 from pipeline_lib.loading.transport import empty_clips
 from pipeline_lib.models.build import autocast, to_device
 from pipeline_lib.models.io import load_weights
@@ -43,8 +43,6 @@ from pipeline_lib.training.train import train
 from pipeline_lib.training.trainer import Trainer
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.video.shards import Shard
-
-pytestmark = pytest.mark.skipif(torch.version.cuda is None, reason="this torch has no CUDA code to simulate")
 
 MODEL = {"name": "slow_r50", "options": {"depth": 18, "width": 4}}
 SAMPLING = {"num_frames": 2, "crop": 32, "short_side": [36, 36]}
@@ -499,6 +497,24 @@ def test_predict_matches_the_cpu(packed, tmp_path):
     np.testing.assert_allclose(actual, predicted(tmp_path / "weights.safetensors", "cpu"), atol=0.01)
 
 
+def export_from_the_gpu(name: Path, folder: Path) -> None:
+    predictor = load_model(name, device="cuda")
+    frames = np.random.default_rng(0).integers(0, 256, (12, 36, 48, 3), np.uint8)
+    before = predictor.predict(frames).probabilities
+    predictor.export(folder)
+    assert predictor.device.type == "cuda"
+    np.testing.assert_array_equal(predictor.predict(frames).probabilities, before)
+
+
+@pytest.mark.slow
+def test_a_model_on_a_gpu_is_exported_as_from_the_cpu(packed, tmp_path):
+    train(specified(packed), packed.root, tmp_path, 0)
+    names = load_model(tmp_path / "weights.safetensors", device="cpu").export(tmp_path / "cpu")
+    on_gpus(export_from_the_gpu, tmp_path / "weights.safetensors", tmp_path / "cuda")
+    assert sorted(path.name for path in (tmp_path / "cuda").iterdir()) == sorted(names)
+    assert (tmp_path / "cuda/model.onnx").read_bytes() == (tmp_path / "cpu/model.onnx").read_bytes()
+
+
 # Hub backbones and other families
 
 
@@ -611,7 +627,7 @@ class NumberedClips(torch.utils.data.Dataset):
 
 
 def pinned_batches():
-    batches = list(clip_loader(NumberedClips(), [[number] for number in range(12)], 1, pin_memory=True))
+    batches = list(ClipLoader(NumberedClips(), [[number] for number in range(12)], 1, pin_memory=True))
     return [(batch["rgb"].is_pinned(), batch["rgb"].numpy().min(), batch["rgb"].numpy().max()) for batch in batches]
 
 
@@ -731,6 +747,9 @@ def test_fit_and_predict_run_on_two_gpus(flowdistill, media, tmp_path):
         flowdistill("predict", "run", "videos/grooming", "--device", device, "-o", f"{device}.csv")
         tables.append(pd.read_csv(tmp_path / f"{device}.csv").sort_values(["video", "label"]))
     np.testing.assert_allclose(tables[0]["probability"], tables[1]["probability"], atol=0.01)
+
+    on_gpus(export_from_the_gpu, tmp_path / "run", tmp_path / "export")
+    assert (tmp_path / "export/model.onnx").is_file()
 
 
 def flow_of_frames_on_the_gpu() -> tuple[str, bool]:

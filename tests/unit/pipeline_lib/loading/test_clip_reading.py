@@ -13,9 +13,9 @@ from pipeline_lib.config.experiments import EvalConfig
 from pipeline_lib.config.training import SamplingConfig
 from pipeline_lib.loading.batches import to_model_input
 from pipeline_lib.loading.dataset import (
+    ClipLoader,
     ClipReader,
     TrainingClips,
-    clip_loader,
     directional_labels,
     micro_batch_samples,
 )
@@ -176,7 +176,7 @@ def test_training_clips_depend_only_on_the_seed_and_sample_index(packed):
 
     def batches(num_workers: int, first: int, seed: int = 0):
         clips = TrainingClips(ClipReader(index, ("rgb", "flow")), sampling, seed, horizontal_flip=True)
-        return list(clip_loader(clips, micro_batch_samples(range(first, 4), 6, [(0, 3), (3, 3)]), num_workers))
+        return list(ClipLoader(clips, micro_batch_samples(range(first, 4), 6, [(0, 3), (3, 3)]), num_workers))
 
     whole, resumed, other = batches(0, 0), batches(2, 2), batches(0, 0, seed=1)
     assert len(whole) == 8

@@ -17,7 +17,7 @@ import pytest
 import torch
 
 from pipeline_lib.loading import transport
-from pipeline_lib.loading.dataset import clip_loader
+from pipeline_lib.loading.dataset import ClipLoader
 from pipeline_lib.loading.transport import SharedBatch, empty_clips
 from pipeline_lib.utils.errors import UserError
 
@@ -44,7 +44,7 @@ BATCHES = [[0, 1, 2], [3, 4], [5], [6, 7, 8, 9], [10, 11]]
 
 def check_batches() -> None:
     """Assert that the batches and their order match those of a single process."""
-    alone, together = (list(clip_loader(Clips(), BATCHES, workers)) for workers in (0, 2))  # type: ignore[arg-type]
+    alone, together = (list(ClipLoader(Clips(), BATCHES, workers)) for workers in (0, 2))  # type: ignore[arg-type]
     assert [batch["numbers"].tolist() for batch in together] == BATCHES
     for one, other in zip(alone, together, strict=True):
         assert one.keys() == other.keys() and all(torch.equal(one[name], other[name]) for name in one)
@@ -55,15 +55,15 @@ def check_batches() -> None:
 def test_workers_start_while_opencv_has_threads() -> None:
     cv2.setNumThreads(4)
     cv2.resize(np.zeros((2000, 2000, 3), np.uint8), (1500, 1500))  # OpenCV's threads are now idle but alive.
-    assert len(list(clip_loader(Clips(), BATCHES, 1))) == len(BATCHES)  # type: ignore[arg-type]
+    assert len(list(ClipLoader(Clips(), BATCHES, 1))) == len(BATCHES)  # type: ignore[arg-type]
 
 
 @pytest.mark.parametrize(("gigabytes", "waiting"), [(0, 4), (0.75, 4), (1.5, 2), (9, 1)])
 def test_fewer_batches_are_prefetched_if_they_are_large(
     monkeypatch: pytest.MonkeyPatch, gigabytes: float, waiting: int
 ) -> None:
-    monkeypatch.setattr("pipeline_lib.loading.dataset.receive_batches", lambda loader: loader)
-    loader = clip_loader(Clips(), BATCHES, 2, batch_bytes=int(gigabytes * 2**30))  # type: ignore[arg-type]
+    monkeypatch.setattr("pipeline_lib.loading.dataset.receive_batches", lambda loader: iter([loader]))
+    (loader,) = ClipLoader(Clips(), BATCHES, 2, batch_bytes=int(gigabytes * 2**30))  # type: ignore[arg-type]
     assert loader.prefetch_factor == waiting  # type: ignore[attr-defined]
 
 
@@ -72,7 +72,7 @@ def test_workers_end_when_the_main_process_is_killed() -> None:
     """This includes workers started by a fork server, which is used after flow has been computed."""
     script = (
         "import numba, os, psutil, signal, test_transport as t\n"
-        "batches = iter(t.clip_loader(t.Clips(), t.BATCHES, 1)); next(batches)\n"
+        "batches = iter(t.ClipLoader(t.Clips(), t.BATCHES, 1)); next(batches)\n"
         "print(*(one.pid for one in psutil.Process().children(recursive=True)), flush=True)\n"
         "os.kill(os.getpid(), signal.SIGKILL)"
     )
@@ -93,10 +93,14 @@ def test_batches_arrive_intact_when_shared_memory_is_full() -> None:
         f"import sys; sys.path.insert(0, {str(Path(__file__).parent)!r}); import test_transport as t; t.check_batches()"
     )
     command = f"mount -t tmpfs -o size=64k tmpfs /dev/shm && exec {shlex.join([sys.executable, '-c', script])}"
+    # This import is local because other tests run this file outside pytest.
+    from surroundings import require
+
+    require("unshare", "mount")
     mounted = subprocess.run(["unshare", "-m", "mount", "-t", "tmpfs", "tmpfs", "/dev/shm"], capture_output=True)
     if mounted.returncode:
         # The machine's /dev/shm must not be filled. A private mount requires root, and containers forbid it.
-        pytest.skip(f"a private /dev/shm cannot be mounted here: {mounted.stderr.decode().strip()}")
+        pytest.skip("needs a private /dev/shm; run it as root, with the permission to mount")
     done = subprocess.run(["unshare", "-m", "bash", "-c", command], capture_output=True, text=True, timeout=120)
     assert done.returncode == 0, done.stderr[-3000:]
     assert "/dev/shm" in done.stderr
@@ -128,7 +132,7 @@ def test_a_buffer_is_reused_only_after_its_batch_is_consumed(monkeypatch: pytest
 @pytest.mark.slow
 def test_a_worker_error_is_raised_without_the_workers_traceback() -> None:
     with pytest.raises(UserError) as caught:
-        list(clip_loader(Damaged(), BATCHES, 1))  # type: ignore[arg-type]
+        list(ClipLoader(Damaged(), BATCHES, 1))  # type: ignore[arg-type]
     assert str(caught.value) == "shard 000.h5 is damaged at 0: make it again"
 
 
@@ -136,9 +140,9 @@ def test_a_worker_error_is_raised_without_the_workers_traceback() -> None:
 def test_holding_an_exception_does_not_keep_workers_alive() -> None:
     script = (
         f"import sys; sys.path.insert(0, {str(Path(__file__).parent)!r}); import test_transport as t\n"
-        "from pipeline_lib.loading.dataset import clip_loader\n"
-        "whole = iter(clip_loader(t.Clips(), t.BATCHES, 2)); next(whole); kept = []\n"
-        "try: list(clip_loader(t.Damaged(), t.BATCHES, 1))\n"
+        "from pipeline_lib.loading.dataset import ClipLoader\n"
+        "whole = iter(ClipLoader(t.Clips(), t.BATCHES, 2)); next(whole); kept = []\n"
+        "try: list(ClipLoader(t.Damaged(), t.BATCHES, 1))\n"
         "except t.UserError as error: kept.append(error)\n"
         "print('the end')"
     )

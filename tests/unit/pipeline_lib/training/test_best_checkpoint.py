@@ -3,6 +3,7 @@
 import hashlib
 import json
 import math
+import multiprocessing
 import signal
 from pathlib import Path
 
@@ -143,6 +144,27 @@ def test_validation_selects_the_best_checkpoint_without_affecting_training(packe
     at_best = next(line for line in log if line["step"] == best and "validation_loss" in line)
     assert at_best["validation_loss"] == pytest.approx(F.cross_entropy(logits, labels).item(), rel=1e-4)
     assert at_best["validation_top1"] == pytest.approx((logits.argmax(1) == labels).float().mean().item())
+
+
+@pytest.mark.slow
+def test_validation_keeps_its_workers_and_gives_the_same_results_without_them(packed, tmp_path, monkeypatch):
+    spec = tiny_training(packed, recipe={"steps": 6, "val_every": 2, "precise_bn_batches": 0})
+    train(spec, packed.root, tmp_path / "alone", 0)
+
+    workers = []
+    original = Trainer._validate
+
+    def record_workers(self):
+        is_validated = original(self)
+        workers.append({child.pid for child in multiprocessing.active_children()})
+        return is_validated
+
+    monkeypatch.setattr(Trainer, "_validate", record_workers)
+    train(spec, packed.root, tmp_path / "workers", 1)
+    assert lines(tmp_path / "workers") == lines(tmp_path / "alone")
+    # One worker starts with the validation after step 2, and ends with the last one.
+    (worker,) = workers[1] - workers[0]
+    assert [worker in running for running in workers] == [False, True, True, True, True, False]
 
 
 @pytest.mark.slow
