@@ -9,9 +9,11 @@ the following tensors, where NAME is a ``FeatureSpec.name``:
 - ``encoders.ENCODER.…``: the encoders that are saved with the model.
 """
 
+import copy
 import logging
 from collections.abc import Mapping, Sequence
 from functools import cached_property
+from typing import Self
 
 import numpy as np
 import torch
@@ -173,6 +175,13 @@ class FusedModel:
                 f"The code that computes the features ({', '.join(changed)}) has changed since this model was trained, "
                 "so its predictions may be wrong. Run `flowdistill fit` again."
             )
+
+    def copy_to_cpu(self) -> Self:
+        """Return a copy of the model that builds its encoders on the CPU."""
+        model = copy.copy(self)
+        model.device = torch.device("cpu")
+        vars(model).pop("encoders", None)
+        return model
 
     def _check_encoders(self) -> None:
         for name, record in self.config.encoders.items():

@@ -10,6 +10,7 @@ from flowdistill.events.config import EventConfig
 from flowdistill.events.model import EventModel
 from flowdistill.frames import reader
 from flowdistill.frames.views import STEPS_PER_WINDOW
+from flowdistill.inference.adapters import Adapter
 from flowdistill.inference.export import (
     SHARED_MODULES,
     LoadedWeights,
@@ -80,17 +81,18 @@ class EventPredictor(Predictor):
     ) -> Iterator[Prediction]:
         return self._adapter.stream(stream, every)
 
-    def _write_export(self, weights: LoadedWeights, folder: Path, onnx: bool, pytorch: bool) -> None:
+    def _write_export(self, adapter: Adapter, weights: LoadedWeights, folder: Path, onnx: bool, pytorch: bool) -> None:
         """Write the weights, and with ``onnx`` the modules that the script in the model card imports."""
+        assert isinstance(adapter, EventAdapter)
         context = {
-            "adapter": self._adapter,
+            "adapter": adapter,
             "config": self.config,
             "evaluations": weights.metadata.get("evaluations", {}),
         }
         if onnx:
-            context |= export_fused_model(self._adapter, folder / "model.onnx")
+            context |= export_fused_model(adapter, folder / "model.onnx")
             write_preprocessing(folder, (hmm, reader, repeats, windows, *SHARED_MODULES))
-        write_card(folder, load_template(__package__, DATA_FILES), [self._adapter], **context, onnx=onnx)
+        write_card(folder, load_template(__package__, DATA_FILES), [adapter], **context, onnx=onnx)
         write_bytes(folder / "model.safetensors", weights.content)
 
 

@@ -4,10 +4,12 @@ An experiment's model is a single network whose input is a clip. A model from ``
 of which takes one view of the video.
 """
 
+import copy
 import math
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import nullcontext
+from dataclasses import replace
 from functools import cached_property
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -169,6 +171,10 @@ class Adapter(ABC):
             layer: An endpoint of a network, or None for the pooled features.
         """
 
+    @abstractmethod
+    def copy_to_cpu(self) -> "Adapter":
+        """Return an adapter for a copy of the model on the CPU."""
+
     def check_classifier(self) -> None:
         """Raise ``UserError`` if the model does not classify videos."""
 
@@ -202,6 +208,14 @@ class ClipAdapter(Adapter):
         )
         self.thresholds = (0.5,) * len(self.classes) if self.config.multi_label else None
         self.has_fixed_window = trained.sampling.spacing == "stride" and self.model.input.num_frames is not None
+
+    def __getstate__(self) -> dict[str, Any]:
+        # A flow method may hold threads, CUDA graphs or OpenCV's objects. It is created again when it is needed.
+        return {name: value for name, value in vars(self).items() if name != "_flow_method"}
+
+    def copy_to_cpu(self) -> "ClipAdapter":
+        trained = replace(self.trained, network=copy.deepcopy(self.model).cpu(), device=torch.device("cpu"))
+        return ClipAdapter(trained, self.num_threads, self.training_clips)
 
     @cached_property
     def limits(self) -> Limits:
@@ -374,6 +388,9 @@ class ViewAdapter(Adapter):
         self.frame_format = model.config.frame_format
         self.training_clips = {name: Range(*values) for name, values in model.config.training_clips.items()}
         self.default_fps = typical_fps(self.training_clips) or model.config.fps
+
+    def copy_to_cpu(self) -> "ViewAdapter":
+        return type(self)(self.model.copy_to_cpu(), self.name, self.layout, self.num_threads)
 
     @cached_property
     def limits(self) -> Limits:

@@ -176,7 +176,7 @@ def export_model(
     folder: Path,
     onnx: bool,
     pytorch: bool | None,
-    write_model: Callable[[LoadedWeights, Path, bool, bool], None],
+    write_model: Callable[[Adapter, LoadedWeights, Path, bool, bool], object],
 ) -> list[str]:
     """Write a model and its model card into a folder, and return the names of the files and subfolders written.
 
@@ -187,15 +187,13 @@ def export_model(
         onnx: Whether to write ``model.onnx`` and the preprocessing code.
         pytorch: Whether to write ``model.pt2`` and the native format. If None, they are written for every model that
             does not come from ``fit``.
-        write_model: Writes a single model, given its weights, an empty folder, ``onnx`` and ``pytorch``.
+        write_model: Writes a single model, given its adapter, its weights, an empty folder, ``onnx`` and ``pytorch``.
 
     Raises:
         UserError: If unrelated files would be replaced, or if a format does not reproduce the model's outputs.
     """
     adapter, weights = members[0]
     _check_replaceable(folder, _FILES)
-    if adapter.device.type != "cpu":
-        raise UserError("Only a model on the CPU can be exported. Load it with device='cpu'.")
     if pytorch is None:
         pytorch = isinstance(adapter, ClipAdapter)
     elif pytorch:
@@ -205,7 +203,7 @@ def export_model(
     with tempfile.TemporaryDirectory(prefix=".export-", dir=folder) as temporary:
         staging = Path(temporary)
         if ensemble is None:
-            write_model(weights, staging, onnx, pytorch)
+            write_model(adapter, weights, staging, onnx, pytorch)
         else:
             _write_ensemble(members, ensemble, staging, onnx, pytorch)
         names = _replace_export(staging, folder)

@@ -498,7 +498,8 @@ class Predictor:
 
         The export always contains ``model.safetensors``, and every other format is verified against this model. The
         weights in memory are exported, even if the model has been retrained since :func:`flowdistill.load_model`.
-        An ensemble has these files once per member, in ``members/``.
+        A model on a GPU stays there, and a copy on the CPU is exported. An ensemble has these files once per member,
+        in ``members/``.
 
         Args:
             folder: A new folder, or an earlier export to replace.
@@ -518,13 +519,14 @@ class Predictor:
         members = []
         for member in self.members:
             assert member._weights is not None
-            members.append((member.adapter, member._weights))
+            adapter = member.adapter if member.device.type == "cpu" else member.adapter.copy_to_cpu()
+            members.append((adapter, member._weights))
         ensemble = self.ensemble if isinstance(self, EnsemblePredictor) else None
         return export_model(members, ensemble, Path(folder), onnx, pytorch, self._write_export)
 
-    def _write_export(self, weights: LoadedWeights, folder: Path, onnx: bool, pytorch: bool) -> None:
+    def _write_export(self, adapter: Adapter, weights: LoadedWeights, folder: Path, onnx: bool, pytorch: bool) -> None:
         """Write the export of a single model into an empty folder."""
-        write_files(self.adapter, weights, folder, onnx, pytorch)
+        write_files(adapter, weights, folder, onnx, pytorch)
 
     def gradcam(
         self,

@@ -10,9 +10,10 @@ On the CPU, the linear layers of a frozen backbone can run in int8, with the ope
 import math
 from collections.abc import Callable, Collection
 from contextlib import nullcontext
+from copy import deepcopy
 from operator import itemgetter
 from pathlib import Path
-from typing import Any, NamedTuple, cast
+from typing import Any, NamedTuple, Self, cast
 
 import numpy as np
 import onnxruntime
@@ -25,6 +26,7 @@ from torch.nn import functional as F
 
 from pipeline_lib.config.model_options import PretrainedOptions
 from pipeline_lib.models.base import LOGITS, ClipInput, PooledHead, StagedNetwork, stacked_blocks
+from pipeline_lib.models.batch_norm import freeze_bn_stats, has_frozen_stats
 from pipeline_lib.models.pretrained.hub import fetch
 from pipeline_lib.utils.errors import UserError
 
@@ -241,6 +243,16 @@ def load_pretrained(name: str) -> Any:
     return model
 
 
+def _override(layer: nn.Module, name: str, value: int) -> None:
+    """Change a setting of a layer of transformers. If a release has renamed it, assigning it would have no effect."""
+    if not hasattr(layer, name):
+        raise UserError(
+            f"{type(layer).__name__} has no `{name}` in the installed version of transformers. Install the version "
+            "that constraints.txt pins."
+        )
+    setattr(layer, name, value)
+
+
 class Backbone(nn.Module):
     """Maps float clips (B, 3, T, H, W) in [-1, 1] to named features, using pretrained weights.
 
@@ -249,6 +261,7 @@ class Backbone(nn.Module):
 
     Attributes:
         input: The clip length and size that the model needs. Image models take any length.
+        folder: The model's files, which a pickled backbone needs in order to be loaded.
 
     Raises:
         UserError: If the model cannot be downloaded, or is not a supported vision model in safetensors format.
@@ -261,10 +274,10 @@ class Backbone(nn.Module):
 
     def __init__(self, name: str) -> None:
         super().__init__()
-        folder = fetch(name)
+        self.folder = fetch(name).absolute()
         device = torch.get_default_device()
         with torch.device("cpu"):
-            side, black, white = preprocessing(folder)
+            side, black, white = preprocessing(self.folder)
 
         model = load_pretrained(name)
         self.family = model.config.model_type
@@ -283,6 +296,24 @@ class Backbone(nn.Module):
         self.register_buffer("scale", ((white - black) / 2).view(3, 1, 1), persistent=False)
         self.register_buffer("shift", ((white + black) / 2).view(3, 1, 1), persistent=False)
         self.to(device).train()
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        # A model of transformers returns no hidden states in a process that has not constructed it, and cannot be
+        # pickled at all once it has returned them. It is therefore built again from its files.
+        state = _BackboneState(
+            device=self.scale.device,
+            tensors=self.state_dict(),
+            trainable={name: parameter.requires_grad for name, parameter in self.named_parameters()},
+            training={name: module.training for name, module in self.named_modules()},
+            frozen_norms=[name for name, module in self.named_modules() if has_frozen_stats(module)],
+        )
+        return _rebuild_backbone, (self.folder, state)
+
+    def __deepcopy__(self, memo: dict[int, Any]) -> Self:
+        # Within a process, the usual copy works and is faster.
+        result = memo[id(self)] = object.__new__(type(self))
+        vars(result).update(deepcopy(vars(self), memo))
+        return result
 
     @property
     def embeds_frames(self) -> bool:
@@ -340,7 +371,7 @@ class Backbone(nn.Module):
         if self.family == "xclip":
             # Its attention across frames has no position embedding, so it takes any number of them.
             for layer in self.model.encoder.layers:
-                layer.num_frames = num_frames
+                _override(layer, "num_frames", num_frames)
         output = self.model(pixel_values=video.flatten(0, 1), output_hidden_states=with_hidden_states)
         if self.has_pooler:
             features = output.pooler_output
@@ -385,6 +416,28 @@ class Backbone(nn.Module):
                 depth = math.ceil(number * len(layers) / len(_STAGES))
                 outputs[name] = self._feature_map(layers[depth - 1], features.shape[0])
         return outputs | {"features": features[:, :, None, None, None]}
+
+
+class _BackboneState(NamedTuple):
+    """Everything that may distinguish a ``Backbone`` from a new one, by the names of its tensors and modules."""
+
+    device: torch.device
+    tensors: dict[str, Tensor]
+    trainable: dict[str, bool]
+    training: dict[str, bool]
+    frozen_norms: list[str]
+
+
+def _rebuild_backbone(folder: Path, state: _BackboneState) -> Backbone:
+    backbone = Backbone(str(folder)).to(state.device)
+    backbone.load_state_dict(state.tensors, assign=True)
+    for name, parameter in backbone.named_parameters():
+        parameter.requires_grad_(state.trainable[name])
+    for name in state.frozen_norms:
+        freeze_bn_stats(backbone.get_submodule(name))
+    for name, module in backbone.named_modules():
+        module.training = state.training[name]
+    return backbone
 
 
 class HubNetwork(StagedNetwork):
@@ -449,6 +502,10 @@ class FrozenBackbone(nn.Module):
         if int8:
             quantize_linear_layers(self.backbone.model, RotatedInt8Linear if is_vjepa else Int8Linear)
 
+    def __reduce__(self) -> tuple[Any, ...]:
+        # The files determine all weights, and the sessions of int8 layers cannot be pickled.
+        return _rebuild_frozen_backbone, (self.backbone.folder, self.int8, self.backbone.scale.device)
+
     def _shrink_vjepa(self) -> None:
         """Give V-JEPA 2 a smaller view, and drop all that follows the layers whose tokens are pooled."""
         model = self.backbone.model
@@ -461,7 +518,7 @@ class FrozenBackbone(nn.Module):
         del model.encoder.layer[max(self._depths) :]
         for layer in model.encoder.layer:
             # RoPE derives a token's time and position from this.
-            layer.attention.grid_size = self.side // model.config.patch_size
+            _override(layer.attention, "grid_size", self.side // model.config.patch_size)
 
     def _pool_vjepa(self, clip_BCTHW: Tensor) -> dict[str, Tensor]:
         """Pool the tokens of two late layers of V-JEPA 2."""
@@ -530,3 +587,7 @@ def build(config: PretrainedOptions, num_classes: int, in_channels: int) -> HubN
         if not backbone.has_pooler and any(part in name for part in _UNUSED):
             parameter.requires_grad_(False)
     return HubNetwork(backbone.train(), PooledHead(width, num_classes, config.dropout or 0.0), num_classes)
+
+
+def _rebuild_frozen_backbone(folder: Path, int8: bool, device: torch.device) -> FrozenBackbone:
+    return FrozenBackbone(str(folder), int8).eval().to(device)

@@ -97,12 +97,12 @@ class VideoNetwork(nn.Module, ABC):
         self.register_buffer("input_shift", torch.zeros(input.channels))
         self.added_parts: tuple[str, ...] = ()
         self._rescales = False
+        self.register_load_state_dict_pre_hook(VideoNetwork._load_input_range)  # type: ignore[no-untyped-call]
 
-    def _load_from_state_dict(self, state_dict: dict[str, Any], prefix: str, *args: Any) -> None:
+    def _load_input_range(self, state_dict: dict[str, Any], prefix: str, *_: Any) -> None:
         # A state dict without these buffers expects inputs in [-1, 1].
         scale = state_dict.setdefault(prefix + "input_scale", torch.ones_like(self.input_scale))
         shift = state_dict.setdefault(prefix + "input_shift", torch.zeros_like(self.input_shift))
-        super()._load_from_state_dict(state_dict, prefix, *args)
         self._rescales = not scale.is_meta and bool((scale != 1).any() or (shift != 0).any())
 
     @abstractmethod

@@ -29,16 +29,25 @@ class _FrozenStats(nn.Module):
         """Stay in eval mode."""
         return super().train(False)
 
+    def __reduce__(self) -> tuple[Any, ...]:
+        # The combined class is created at run time, so pickle can only name the layer's original class.
+        _, norm_class = type(self).__bases__
+        return _empty_frozen_norm, (norm_class,), self.__getstate__()  # type: ignore[no-untyped-call]
+
 
 @cache
-def _combined_class(first: type[nn.Module], second: type[nn.Module]) -> Any:
-    return type(f"{first.__name__}_{second.__name__}".lstrip("_"), (first, second), {})
+def _frozen_class(norm_class: type[nn.Module]) -> Any:
+    return type(f"FrozenStats_{norm_class.__name__}", (_FrozenStats, norm_class), {})
+
+
+def _empty_frozen_norm(norm_class: type[nn.Module]) -> Any:
+    return object.__new__(_frozen_class(norm_class))  # type: ignore[arg-type]
 
 
 def freeze_bn_stats(network: nn.Module) -> None:
     """Freeze the running statistics of all BatchNorm layers."""
     for norm in batch_norms(network):
-        norm.__class__ = _combined_class(_FrozenStats, type(norm))  # type: ignore[arg-type]
+        norm.__class__ = _frozen_class(type(norm))  # type: ignore[arg-type]
         norm.eval()
 
 
@@ -53,9 +62,12 @@ def freeze(network: nn.Module) -> int:
 
 def batch_norms(network: nn.Module) -> list[_BatchNorm]:
     """Return all BatchNorm layers whose statistics are not frozen."""
-    return [
-        layer for layer in network.modules() if isinstance(layer, _BatchNorm) and not isinstance(layer, _FrozenStats)
-    ]
+    return [layer for layer in network.modules() if isinstance(layer, _BatchNorm) and not has_frozen_stats(layer)]
+
+
+def has_frozen_stats(layer: nn.Module) -> bool:
+    """Return whether a layer is a BatchNorm whose running statistics have been frozen."""
+    return isinstance(layer, _FrozenStats)
 
 
 def set_momentum(network: nn.Module, momentum: float) -> None:

@@ -5,12 +5,14 @@ only models from ``fit`` can do is listed in docs/using.md. The checks of the ro
 environment also cover event models.
 """
 
+import multiprocessing
 import re
 import shlex
 import shutil
 import subprocess
 import tracemalloc
 from collections.abc import Callable
+from concurrent.futures import ProcessPoolExecutor
 from dataclasses import dataclass
 from functools import cache
 from pathlib import Path
@@ -25,6 +27,7 @@ from model_card import run_script
 from routes import assert_clip_routes_agree, assert_damage_is_reported, assert_event_routes_agree
 from scipy.special import expit, softmax
 from small_fit import CLASSES, flowdistill, square_frames, write_video
+from surroundings import require
 
 from flowdistill import Predictor, UserError, load_model
 from flowdistill.__main__ import main
@@ -285,6 +288,19 @@ def test_the_same_frames_give_the_same_answer_by_every_route(any_model, kind, tr
         assert_clip_routes_agree(model, retimed(recording(50)[3:23], fps), fps, tmp_path, fps == training_fps)
 
 
+def timeline_of(model: Predictor, video: Path) -> np.ndarray:
+    return model.timeline(video).probabilities
+
+
+@every_kind
+def test_a_predictor_that_has_been_used_can_be_sent_to_a_worker(any_model, kind: str, tmp_path) -> None:
+    model = load_once(any_model(kind, 15))
+    videos = [write_video(tmp_path / f"{name}.mp4", scrolling(15, 6)[0]) for name in ("here", "there")]
+    expected = timeline_of(model, videos[0])
+    with ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as pool:
+        np.testing.assert_allclose(pool.submit(timeline_of, model, videos[1]).result(), expected, atol=1e-5)
+
+
 @every_kind
 @pytest.mark.parametrize(
     ("suffix", "codec"), [(".avi", "mjpeg"), (".ts", "libx264"), (".mkv", "libx264"), (".mp4", "libx264")]
@@ -309,8 +325,7 @@ def test_every_route_reports_a_truncated_recording(any_model, kind: str, suffix:
 @pytest.fixture(scope="module", params=["newest", "oldest"])
 def edge_python(request: pytest.FixtureRequest, trained, tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Install the Python and the packages that a model card asks for, and nothing else."""
-    if not shutil.which("micromamba"):
-        pytest.skip("needs micromamba, to install an old Python from conda-forge")
+    require("micromamba")
     card = (trained("single_label") / "exports/fit/README.md").read_text("utf-8")
     (version,) = re.findall(r"Python (3\.\d+) or newer", card)
     packages = shlex.split(re.findall(r"pip install (.*)", card)[0])
