@@ -168,3 +168,12 @@ def test_documented_commands_run_as_written(path: Path, reader: Reader) -> None:
     runnable = [block for block in blocks(path) if block.reason is None and block.language != "yaml"]
     problems = [problem for block in runnable if (problem := reader.run(block))]
     assert not problems, "\n\n".join(problems)
+
+
+def test_the_training_loop_of_the_guide_works_with_workers_that_are_not_forked(reader: Reader) -> None:
+    (block,) = [block for block in blocks(documents.REPOSITORY / "docs/own-loop.md") if "NUM_WORKERS = 0" in block.text]
+    script = reader.programs / "own_loop.py"
+    # Workers import the script, and so run this line too.
+    start_method = 'import multiprocessing; multiprocessing.set_start_method("forkserver", force=True)\n'
+    script.write_text(start_method + block.text.replace("NUM_WORKERS = 0", "NUM_WORKERS = 1"), encoding="utf-8")
+    subprocess.run([sys.executable, script], cwd=reader.project.folder, check=True, timeout=300)
