@@ -39,6 +39,11 @@ def prepare_process(launchers: Path | None = None, local_disk: str | None = None
     # saves a checkpoint. Its parent Snakemake process ignores it, so that it stays alive until the file is written.
     signal.signal(signal.SIGUSR1, signal.SIG_IGN)
 
+    # Kubernetes operators and other launchers set these for the whole container. A job that inherited them would take
+    # itself for one rank of many, whereas torchrun sets them again for a job that really is one.
+    for name in ("RANK", "LOCAL_RANK", "WORLD_SIZE", "LOCAL_WORLD_SIZE"):
+        os.environ.pop(name, None)
+
     # Jobs run with the same Python interpreter as Snakemake, unless a conda environment puts its own first on PATH.
     folders = [Path(sys.executable).parent]
     if launchers is not None:
