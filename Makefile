@@ -1,21 +1,32 @@
 SHELL := /bin/bash
 .DEFAULT_GOAL := help
-PYTHON ?= python3
-CONDA ?= micromamba
+# The interpreter for a new .venv. By default, envs/create_venv.sh finds a supported one.
+PYTHON ?=
+# Only the command line overrides this, because GitHub Actions uses the same name for a folder.
+CONDA := micromamba
 CORES ?= all
 # The number of pytest workers. Each one spends half a minute on imports, so use no more than there are cores.
 PROCESSES ?= 2
 WINE_FOLDER ?= .wine
+MINIMAL_FOLDER ?= .minimal
 BIN := .venv/bin
 STAMP := .venv/.installed
 # A crashed worker ends the run, because xdist can wait forever for its replacement.
 PYTEST = PATH="$(CURDIR)/$(BIN):$$PATH" pytest --numprocesses $(PROCESSES) --dist loadscope --max-worker-restart 0
 
+# Clusters often set these. A module's packages would replace those of .venv, and a profile would submit the demo's jobs.
+unexport PYTHONPATH PYTHONHOME SNAKEMAKE_PROFILE
+
 COMMA := ,
 # If .venv has been partly deleted, its Python is the system's, and pip must not install anything there.
-PIP := $(BIN)/python -m pip install --quiet --disable-pip-version-check --require-virtualenv
+PIP := $(BIN)/python -m pip install --quiet --disable-pip-version-check --require-virtualenv --no-user
 # Without bytecode, every job compiles PyTorch again if PYTHONDONTWRITEBYTECODE is set or .venv is read-only.
 UV := $(BIN)/python -m uv pip install --quiet --compile-bytecode --python $(BIN)/python
+# Nothing is compiled, so a missing wheel fails at once. The three exceptions are built as pure Python: immutables, which
+# Snakemake needs, has no wheel for Python 3.14, and uses its own Python implementation if CC produces no extension.
+NO_COMPILER := CC=true
+WHEELS = --only-binary :all: --no-binary flowdistill --no-binary connection-pool \
+	$$([ -d .venv/lib/python3.14 ] && echo --no-binary immutables)
 # No installer compiles an editable package.
 COMPILE := -m compileall -q flowdistill pipeline_lib
 
@@ -36,23 +47,22 @@ endef
 define install
 	@echo "Installing $(1) into .venv"
 	@{ $(constraints); } > .venv/constraints.txt
-	@$(PIP) --constraint constraints.txt uv && $(UV) --constraint .venv/constraints.txt --editable '$(1)' || { \
+	@export $(NO_COMPILER); options="$(WHEELS) --constraint .venv/constraints.txt"; \
+	$(PIP) $$options uv && $(UV) $$options --editable '$(1)' || { \
 		echo "uv has failed, so pip takes over." >&2; \
-		$(PIP) --upgrade pip && $(PIP) --constraint .venv/constraints.txt --editable '$(1)'; }
+		$(PIP) --upgrade pip && $(PIP) $$options --editable '$(1)'; }
 	@grep '^torch==' constraints.txt > .venv/.torch-pin
 endef
 
-# pip is the last file of a new environment, so an attempt that failed (Debian without python3-venv) is repeated.
-$(BIN)/pip:
-	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' || \
-		{ echo "$(PYTHON) is not Python 3.11 or newer. Name one that is: make install PYTHON=python3.12" >&2; exit 1; }
-	$(PYTHON) -m venv .venv
+.PHONY: venv
+venv:
+	@GOALS="$(MAKECMDGOALS)" envs/create_venv.sh "$(PYTHON)"
 
-$(BIN)/flowdistill: constraints.txt pyproject.toml | $(BIN)/pip
+$(BIN)/flowdistill: constraints.txt pyproject.toml | venv
 	$(call install,.)
 	@touch $@
 
-$(STAMP): constraints.txt pyproject.toml | $(BIN)/pip
+$(STAMP): constraints.txt pyproject.toml | venv
 	$(call install,.[dev$(COMMA)download])
 	@touch $@
 
@@ -132,6 +142,12 @@ test-all: install lint ## lint and all tests but the soak tests; for the SLURM t
 	$(call install,.[mlflow$(COMMA)wandb])
 	@sinfo > /dev/null 2>&1 || echo "The SLURM tests will be skipped. To run them, start SLURM as root: tests/slurm/start.sh" >&2
 	@$(PYTEST) -m "not soak"
+
+.PHONY: test-minimal
+test-minimal: ## run `make demo` and `make test` as an ordinary user of a minimal Debian, in MINIMAL_FOLDER; needs root
+	tests/platforms/minimal.sh "$(MINIMAL_FOLDER)"
+	"$(MINIMAL_FOLDER)/run" make demo
+	"$(MINIMAL_FOLDER)/run" make test
 
 .PHONY: test-windows
 test-windows: $(STAMP) ## install the wheel under Wine, in WINE_FOLDER, and test fit, predict, export and flow there

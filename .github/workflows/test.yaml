@@ -16,15 +16,29 @@ jobs:
   test:
     runs-on: ubuntu-latest
     timeout-minutes: 30
+    strategy:
+      fail-fast: false
+      matrix:
+        python: ["3.11", "3.12", "3.13", "3.14"]
     steps:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5
         with:
-          python-version: "3.11"
+          python-version: ${{ matrix.python }}
+          check-latest: true
           cache: pip
           cache-dependency-path: constraints.txt
       # The tests that need real media are skipped here, and say so.
       - run: .ci/run
+
+  minimal:
+    runs-on: ubuntu-latest
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@v4
+      # Root does not own the clone, so git has to be told to read it.
+      - run: sudo git config --system --add safe.directory "$PWD"
+      - run: sudo make test-minimal
 
   macos:
     runs-on: macos-latest

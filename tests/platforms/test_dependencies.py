@@ -18,10 +18,13 @@ def resolve(repository: Path, platform: str, python: str) -> subprocess.Complete
     command = [sys.executable, "-m", "uv", "pip", "compile", "pyproject.toml", "--constraints", "constraints.txt"]
     command += ["--python-platform", platform, "--python-version", python, "--no-annotate", "--only-binary", ":all:"]
     command += ["--no-python-downloads", *(f"--no-binary={name}" for name in SOURCE_ONLY)]
+    if python == "3.14":
+        # It has no wheel for this version, and the Makefile installs its Python implementation instead.
+        command.append("--no-binary=immutables")
     return subprocess.run(command, cwd=repository, capture_output=True, text=True, check=False)
 
 
-@pytest.mark.parametrize("python", ["3.11", "3.12", "3.13"])
+@pytest.mark.parametrize("python", ["3.11", "3.12", "3.13", "3.14"])
 @pytest.mark.parametrize("platform", ["x86_64-manylinux_2_28", "aarch64-manylinux_2_28", APPLE_SILICON, WINDOWS])
 def test_dependencies_resolve_on_supported_platforms(
     repository: Path, monkeypatch: pytest.MonkeyPatch, platform: str, python: str

@@ -21,6 +21,7 @@ from golden_recipes import trained_names
 from image_in_root import instructions
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
+from surroundings import require
 
 from pipeline_lib.artifacts.fingerprint import module_file, source_hashes
 from pipeline_lib.config.data import Motion
@@ -180,9 +181,16 @@ def test_the_package_requires_what_it_imports() -> None:
     assert imported_by([*PACKAGE.rglob("*.py"), *PACKAGE.with_name("flowdistill").rglob("*.py")]) - parts <= required
 
 
+def copy_makefile(folder: Path) -> None:
+    require("make")
+    (folder / "envs").mkdir()
+    for name in ("Makefile", "envs/create_venv.sh"):
+        shutil.copy(REPOSITORY / name, folder / name)
+
+
 @pytest.mark.slow
 def test_a_partial_installation_is_repaired(tmp_path: Path) -> None:
-    shutil.copy(REPOSITORY / "Makefile", tmp_path)
+    copy_makefile(tmp_path)
     (tmp_path / "constraints.txt").touch()
     # pip fails on this, so nothing is installed.
     (tmp_path / "pyproject.toml").write_text("no TOML", encoding="utf-8")
@@ -203,7 +211,7 @@ def test_a_partial_installation_is_repaired(tmp_path: Path) -> None:
     ids=["another build", "another version", "an earlier pin"],
 )
 def test_make_keeps_a_pytorch_that_the_user_has_installed(installed: str, pins: str, tmp_path: Path) -> None:
-    shutil.copy(REPOSITORY / "Makefile", tmp_path)
+    copy_makefile(tmp_path)
     (tmp_path / "constraints.txt").write_text("numpy==1\ntorch==2.0\ntriton==3\n")
     (tmp_path / "pyproject.toml").touch()
     subprocess.run([sys.executable, "-m", "venv", "--without-pip", tmp_path / ".venv"], check=True)
