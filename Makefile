@@ -134,7 +134,7 @@ pytest: install ## the fast tests, in PROCESSES processes (2)
 # files behind, so the run gets a temporary folder of its own.
 .PHONY: test
 test: ## lint and the fast tests, as CI runs them; at most 12 minutes on 2 cores
-	@export TMPDIR="$$(mktemp -d)"; trap 'chmod -R u+rwX "$$TMPDIR"; rm -rf "$$TMPDIR"' EXIT; \
+	@export TMPDIR="$$(mktemp -d)"; trap 'chmod -fR u+rwX "$$TMPDIR"; rm -rf "$$TMPDIR"' EXIT; \
 		$(MAKE) --no-print-directory --jobs 2 lint pytest
 
 .PHONY: test-all

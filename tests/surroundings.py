@@ -148,6 +148,8 @@ def _search_path(home: Path) -> str:
 
 def require(*programs: str) -> None:
     """Skip the current test unless these programs of ``INSTALLATION`` are on ``PATH``, and say how to install them."""
+    # The summary then shows the location of the test.
+    __tracebackhide__ = True
     for program in programs:
         command = INSTALLATION[program]
         if shutil.which(program) is None:
