@@ -314,7 +314,7 @@ UNANSWERED = re.compile(
     re.IGNORECASE,
 )
 # Video-specific parts of a message (site and ID prefix, object address suffix), stripped to group failures by cause.
-VIDEO_DETAILS = re.compile(r"^\[[^]]+\] [^ ]+: | \(caused by .*")
+VIDEO_DETAILS = re.compile(r"^\[[^]]+\] ([^ ]+: )?| \(caused by .*")
 
 
 def trim(source: Path, target: Path, start: float, end: float) -> None:
