@@ -67,6 +67,15 @@ def pytest_unconfigure() -> None:
     gc.unfreeze()
 
 
+@pytest.fixture(scope="session", autouse=True)
+def hidden_gpus() -> None:
+    """Initialize CUDA while no GPU is visible, so that a test that changes ``CUDA_VISIBLE_DEVICES`` reveals none."""
+    # This import is local because the controller of pytest-xdist loads this file too.
+    import torch
+
+    assert not torch.cuda.is_available()
+
+
 @pytest.fixture(scope="module", autouse=True)
 def shared_prober() -> Iterator[None]:
     """Probe videos in one long-lived worker, as on Windows and macOS, instead of in a new fork for every video.

@@ -5,7 +5,6 @@ import os
 from pathlib import Path
 
 import pytest
-import torch
 
 from pipeline_lib.utils.gpu import GPU_STATUS, visible_gpus
 
@@ -20,7 +19,5 @@ def pretend_gpus(folder: Path, patch: pytest.MonkeyPatch, *names: str, **status:
     program.write_text("\n".join(["#!/bin/sh", *(f"echo {name}-{os.getpid()}" for name in names), ""]))
     program.chmod(0o755)
     patch.setenv("PATH", f"{program.parent}:{os.environ['PATH']}")
-    # CUDA reads the variable only once, so after this call the real GPUs stay hidden from this process.
-    assert not torch.cuda.is_available()
     patch.delenv("CUDA_VISIBLE_DEVICES", raising=False)
     patch.setenv(GPU_STATUS, json.dumps({"uuids": list(visible_gpus().values()), "status": status}))

@@ -39,11 +39,17 @@ CREATES(cublasLtMatrixLayoutCreate) CREATES(cudnnCreate) CREATES(cudnnCreateTens
    SIMULATED_GPU_MAJOR sets their compute capability. The memory is as fast as an H100's, or a T4's before Ampere. */
 static int major_version(void) { return atoi(getenv("SIMULATED_GPU_MAJOR") ?: "9"); }
 static int bus_width(void) { return major_version() < 8 ? 256 : 5120; }
-static size_t total_bytes(void) { return (size_t)atol(getenv("SIMULATED_GPU_MIB")) << 20; }
+static size_t total_bytes(void) { return (size_t)atol(getenv("SIMULATED_GPU_MIB") ?: "81920") << 20; }
+/* Like CUDA, a process reads the variable only once. Without it, the machine has one GPU. */
 int cudaGetDeviceCount(int *count) {
-  const char *names = getenv("CUDA_VISIBLE_DEVICES");
-  for (*count = *names != 0; *names; names++) *count += *names == ',';
-  return 0;
+  static int num_devices, process;
+  if (process != getpid()) {
+    const char *names = getenv("CUDA_VISIBLE_DEVICES") ?: "0";
+    for (num_devices = *names != 0; *names; names++) num_devices += *names == ',';
+    process = getpid();
+  }
+  *count = num_devices;
+  return num_devices ? cudaSuccess : cudaErrorNoDevice;
 }
 int nvmlDeviceGetHandleByIndex_v2(int index, Handle *handle) { *handle = (Handle)(long)index; return 0; }
 int nvmlDeviceGetUUID(Handle handle, char *uuid) { return sprintf(uuid, "GPU-%ld", (long)handle) < 0; }
