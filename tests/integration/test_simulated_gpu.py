@@ -8,6 +8,7 @@ import subprocess
 import sys
 from functools import partial
 from pathlib import Path
+from unittest.mock import patch
 
 import forkserver
 import numpy as np
@@ -20,10 +21,12 @@ from simulated_gpu import HERE, counters, environment, on_gpus, server
 from small_fit import write_video
 from small_networks import built
 from tiny_backbones import FAMILIES, tiny_backbone, tiny_timm_backbone
+from torch.utils._python_dispatch import _disable_current_modes
 
 from flowdistill import compute_flow, load_model
 from flowdistill.__main__ import main
 from flowdistill.fitting.run_folder import open_run
+from flowdistill.inference.export import export_model
 from pipeline_lib.config.data import Motion
 from pipeline_lib.config.job_specs import EvaluationSpec, MotionSpec, TrainingSpec
 from pipeline_lib.config.objectives import BUILTIN_OBJECTIVES
@@ -501,7 +504,14 @@ def export_from_the_gpu(name: Path, folder: Path) -> None:
     predictor = load_model(name, device="cuda")
     frames = np.random.default_rng(0).integers(0, 256, (12, 36, 48, 3), np.uint8)
     before = predictor.predict(frames).probabilities
-    predictor.export(folder)
+
+    # TorchScript's tracer fails under the simulator's dispatch mode, which a model on the CPU does not need.
+    def export_without_simulator(*arguments):
+        with _disable_current_modes():
+            return export_model(*arguments)
+
+    with patch("flowdistill.inference.predictor.export_model", export_without_simulator):
+        predictor.export(folder)
     assert predictor.device.type == "cuda"
     np.testing.assert_array_equal(predictor.predict(frames).probabilities, before)
 
