@@ -6,8 +6,8 @@ import sys
 
 from snakemake.utils import min_version
 
-# Before 9.17, Snakemake runs jobs that a checkpoint has made unnecessary.
-min_version("9.17")
+# Earlier versions read the time limits of our SLURM profile as seconds instead of minutes.
+min_version("9.20")
 
 # Each cluster job parses this file again, possibly while you are editing the clone. It therefore takes the library and
 # the rules from a snapshot (orchestration/runtime/snapshot.py), and has to find that before it imports either.

@@ -21,7 +21,7 @@ from surroundings import require
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(2400)]
 
 EXTRAS = ("download", "mlflow", "wandb")
-Run = Callable[..., str]
+Run = Callable[..., None]
 
 
 @pytest.fixture(scope="module")
@@ -59,11 +59,11 @@ def programs(repository: Path, tmp_path_factory: pytest.TempPathFactory) -> Iter
 
 @pytest.fixture
 def run(programs: Path, tmp_path: Path) -> Run:
-    def run_program(name: str, *arguments: object, folder: Path = tmp_path) -> str:
+    def run_program(name: str, *arguments: object, folder: Path = tmp_path) -> None:
         command = [programs / name, *map(str, arguments)]
-        done = subprocess.run(command, cwd=folder, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
-        assert done.returncode == 0, done.stdout[-5000:]
-        return done.stdout
+        environment = os.environ | {"PATH": f"{programs}:{os.environ['PATH']}"}
+        done = subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True)
+        assert done.returncode == 0, done.stdout[-5000:] + done.stderr[-5000:]
 
     return run_program
 
@@ -102,4 +102,6 @@ def test_snakemake_on_kinetics_and_the_extras(run: Run, repository: Path) -> Non
     """The README's remaining commands need Kinetics, so the tests that stand in for them run in this installation."""
     tests = ["tests/integration/test_kinetics_sample.py", "tests/unit/pipeline_lib/download/test_youtube.py"]
     tests += ["tests/unit/pipeline_lib/tracking/test_trackers.py"]
+    tests += ["tests/integration/test_cluster_requests.py"]
+    tests += ["tests/integration/test_slurm.py::test_stages_and_two_task_training_run_through_slurm"]
     run("pytest", "-p", "no:cacheprovider", "-m", "not soak", *tests, folder=repository)
