@@ -119,7 +119,8 @@ lint: $(STAMP) ## check the format, lint and types of the code, the import order
 	$(BIN)/mypy
 	$(BIN)/snakefmt --check Snakefile bootstrap.smk rules
 	$(BIN)/hadolint Dockerfile
-	@PATH="$(CURDIR)/$(BIN):$$PATH" snakemake --lint
+	@# Snakemake needs a cache, and the home folder may be read-only.
+	@PATH="$(CURDIR)/$(BIN):$$PATH" XDG_CACHE_HOME="$(CURDIR)/.snakemake/cache" snakemake --lint
 
 .PHONY: check
 check: lint ## lint, and the documents' code blocks

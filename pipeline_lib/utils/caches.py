@@ -23,13 +23,14 @@ SNAPSHOT = "FLOWDISTILL_SNAPSHOT"
 def prepare_caches() -> None:
     """Point each library without a writable cache at a temporary folder, unless its variable is already set.
 
-    Otherwise numba fails to import cached functions, Triton and torch fail at the first kernel, and matplotlib warns in
-    every process.
+    Otherwise Snakemake cannot start, numba fails to import cached functions, Triton and torch fail at the first kernel,
+    and matplotlib warns in every process.
     """
     home = Path(os.environ.get("HOME") or "~").expanduser()
     user_cache = Path(os.environ.get("XDG_CACHE_HOME") or home / ".cache")
     config = Path(os.environ.get("XDG_CONFIG_HOME") or home / ".config")
     is_writable = {
+        "XDG_CACHE_HOME": can_be_written(user_cache),
         # numba writes beside the source, or else into the user's cache.
         "NUMBA_CACHE_DIR": can_be_written(PACKAGE / "motion" / "tvl1" / "__pycache__") or can_be_written(user_cache),
         "TRITON_CACHE_DIR": can_be_written(home / ".triton"),
@@ -42,6 +43,11 @@ def prepare_caches() -> None:
         folder = private_folder() or Path(tempfile.mkdtemp(prefix="pipeline-caches-"))
         for name in unwritable:
             os.environ[name] = str(folder / name.lower())
+
+    # Models that have been downloaded into a read-only cache, as in a container image, remain usable.
+    for name, subfolder in (("HF_HOME", "huggingface"), ("TORCH_HOME", "torch")):
+        if "XDG_CACHE_HOME" in unwritable and os.access(user_cache / subfolder, os.R_OK):
+            os.environ.setdefault(name, str(user_cache / subfolder))
 
 
 def python_environment() -> dict[str, str]:
@@ -70,7 +76,8 @@ def local_disk_folder(local_disk: str) -> Path:
 
 def can_be_written(folder: Path) -> bool:
     """Return whether a folder is writable or can be created."""
-    existing = next((place for place in (folder, *folder.parents) if place.exists()), None)
+    # Unlike `Path.exists`, this does not raise inside a folder that the user may not enter.
+    existing = next(filter(os.path.exists, (folder, *folder.parents)), None)
     return existing is not None and existing.is_dir() and os.access(existing, os.W_OK | os.X_OK)
 
 

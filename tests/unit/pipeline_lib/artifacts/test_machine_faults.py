@@ -247,6 +247,19 @@ def test_unwritable_cache_folders_fall_back_to_a_private_folder(
     assert os.environ["NUMBA_CACHE_DIR"] and not os.environ["NUMBA_CACHE_DIR"].startswith(f"{folder}/")
 
 
+def test_with_a_read_only_home_snakemake_gets_a_cache_and_downloaded_models_are_found(
+    tmp_path: Path, monkeypatch
+) -> None:
+    (tmp_path / "home/.cache/huggingface").mkdir(parents=True)
+    monkeypatch.setattr(os, "environ", {"HOME": str(tmp_path / "home")})
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
+    # Permissions would not stop root.
+    monkeypatch.setattr(caches, "can_be_written", lambda folder: tmp_path / "home" not in folder.parents)
+    caches.prepare_caches()
+    assert Path(os.environ["XDG_CACHE_HOME"]).parent == caches.private_folder()
+    assert os.environ["HF_HOME"] == str(tmp_path / "home/.cache/huggingface") and "TORCH_HOME" not in os.environ
+
+
 def test_stages_run_for_a_user_without_a_passwd_entry(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def unknown() -> str:
         raise OSError("No username set in the environment")
