@@ -169,6 +169,14 @@ def test_a_compressed_header_is_not_expanded_in_memory(tmp_path, tar_format, pos
     assert peak_bytes < 4 * MAX_HEADER_BYTES
 
 
+def test_several_headers_of_one_member_share_the_limit(tmp_path):
+    headers = [tarfile.TarInfo.create_pax_global_header({key: "a" * (MAX_HEADER_BYTES // 2)}) for key in "abc"]
+    path = archive(tmp_path, member("good.mp4"))
+    path.write_bytes(b"".join(headers) + path.read_bytes())
+    with pytest.raises(FailedError, match="header"):
+        run(tmp_path, path)
+
+
 def test_the_limit_on_headers_applies_to_each_member_and_not_to_its_content(tmp_path):
     members = [member(f"{number}.mp4", content=bytes(2 * MAX_HEADER_BYTES)) for number in range(3)]
     for info, _ in members:

@@ -39,6 +39,11 @@ class Damaged(Clips):
         raise UserError(f"shard 000.h5 is damaged at {indices[0]}: make it again")
 
 
+class Killed(Clips):
+    def __getitems__(self, indices: list[int]) -> dict[str, torch.Tensor]:
+        os._exit(9)
+
+
 BATCHES = [[0, 1, 2], [3, 4], [5], [6, 7, 8, 9], [10, 11]]
 
 
@@ -134,6 +139,13 @@ def test_a_worker_error_is_raised_without_the_workers_traceback() -> None:
     with pytest.raises(UserError) as caught:
         list(ClipLoader(Damaged(), BATCHES, 1))  # type: ignore[arg-type]
     assert str(caught.value) == "shard 000.h5 is damaged at 0: make it again"
+
+
+@pytest.mark.slow
+def test_a_dead_worker_is_a_user_error() -> None:
+    """PyTorch has no exception type for this, so we recognize its message."""
+    with pytest.raises(UserError, match="memory"):
+        list(ClipLoader(Killed(), BATCHES, 1))  # type: ignore[arg-type]
 
 
 @pytest.mark.slow

@@ -1,5 +1,6 @@
 """Test that every network in the catalog builds, runs at several input sizes and exposes its endpoints."""
 
+import copy
 from typing import Any
 
 import pytest
@@ -80,6 +81,18 @@ def test_training_reaches_every_parameter(name: str) -> None:
     F.cross_entropy(network(noise(network)), torch.tensor([0, 3])).backward()
     without = [n for n, p in network.named_parameters() if p.grad is None]
     assert not without
+
+
+def test_loading_a_state_dict_sets_the_input_range_also_in_a_copy_inside_a_wrapper() -> None:
+    network = small("r3d_18").eval()
+    wrapper = torch.nn.Sequential(copy.deepcopy(network))
+    clip = noise(network)
+    state = wrapper.state_dict()
+
+    wrapper.load_state_dict(state | {"0.input_scale": torch.full((3,), 2.0)})
+    torch.testing.assert_close(wrapper(clip), network(2 * clip))
+    wrapper.load_state_dict({name: tensor for name, tensor in state.items() if "input_" not in name})
+    torch.testing.assert_close(wrapper(clip), network(clip))
 
 
 def test_an_early_endpoint_skips_the_later_layers() -> None:

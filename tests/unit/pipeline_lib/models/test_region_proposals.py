@@ -1,6 +1,7 @@
 """Test the region proposal network and the box head against closed forms."""
 
 import math
+from unittest.mock import patch
 
 import pytest
 import torch
@@ -9,6 +10,7 @@ from torchvision.ops import box_iou, roi_align
 
 from pipeline_lib.config.detection import JointDetection
 from pipeline_lib.tasks.detection.rcnn_head import (
+    ANCHORS,
     BOX_CODER_WEIGHTS,
     MAX_DETECTIONS,
     Proposals,
@@ -58,6 +60,15 @@ def test_anchor_losses_are_averaged_over_the_sampled_anchors_of_each_keyframe() 
     assert float(objectness) == pytest.approx(0.693147, abs=1e-5)
     assert float(boxes) == pytest.approx((4 * 1.5 / 2 + 0) / 2)
     assert smooth_l1_box(torch.tensor([[0.5, 0.0, 0.0, 3.0]]), torch.zeros(1, 4)).tolist() == [0.125 + 2.5]
+
+
+def test_torchvision_calls_our_anchor_sampling_and_our_losses() -> None:
+    module = head().train()
+    targets = [{"boxes": torch.tensor([[20.0, 30, 60, 70]]), "seed": torch.tensor(seed)} for seed in (1, 2)]
+    with patch.object(Proposals, "compute_loss", autospec=True, side_effect=Proposals.compute_loss) as compute_loss:
+        module.propose(torch.randn(2, 3, 4, 160, 160), targets)
+    first, second = (labels >= 0 for labels in compute_loss.call_args.args[3])
+    assert first.sum() == second.sum() == ANCHORS < len(first) and not torch.equal(first, second)
 
 
 def test_anchor_sampling_depends_only_on_the_seed() -> None:
