@@ -21,6 +21,10 @@ class Detection(ObjectiveSettings):
     needs_keyframes: ClassVar[bool] = True
     has_classifier: ClassVar[bool] = False
     modalities: ClassVar[tuple[str, ...]] = ("rgb", "flow", "rgb+flow")
+    unsuited: ClassVar[dict[str, str]] = {
+        "rand_augment": "has boxes, which do not follow the pixels that it moves",
+        "mixup": "has boxes, and those of two clips do not fit one image",
+    }
     aux_head_keys: ClassVar[set[str]] = {"endpoint", "temporal_pool", "pool_size", "aligned", "activation"}
     endpoint: str = "res5"
     """Backbone layer that feeds the RoI head. It should have a spatial stride of 16: ``res5`` of a Slow network with
@@ -113,11 +117,16 @@ class JointDetection(Detection):
         return self
 
     def recipe_problems(self, recipe: Recipe) -> Iterator[tuple[str, str]]:
-        """Also reject ``whole_frames`` with a variable frame size."""
+        """Also reject ``whole_frames`` with a variable frame size or with random erasing."""
         yield from super().recipe_problems(recipe)
         if self.whole_frames and (recipe.sampling.resize is None or recipe.sampling.area is not None):
             yield (
                 "sampling",
                 "resize: the objective's `whole_frames` needs frames of one size: give their height and width, and no "
                 "`area`",
+            )
+        if self.whole_frames and recipe.sampling.random_erasing is not None:
+            yield (
+                "sampling",
+                "random_erasing: it erases in a square crop, and the objective's `whole_frames` has none; leave it out",
             )

@@ -43,6 +43,8 @@ class ObjectiveSettings(Section):
     """Whether the model proposes its own boxes instead of receiving them as input."""
     modalities: ClassVar[tuple[str, ...]] = ("rgb", "flow")
     """Supported input modalities."""
+    unsuited: ClassVar[dict[str, str]] = {}
+    """Unsupported augmentations (``rand_augment``, ``random_erasing``, ``mixup``), each with the reason."""
     aux_head_keys: ClassVar[set[str]] = set()
     """The settings that define the architecture of ``aux_head``. They are saved with the weights."""
     random_start: ClassVar[dict[str, str]] = {}
@@ -157,3 +159,8 @@ class ObjectiveSettings(Section):
             yield "class_balanced", f"the objective `{self.name}` samples keyframes, not videos; set false"
         if recipe.precise_bn_batches and self.is_frozen:
             yield "precise_bn_batches", "a frozen backbone keeps its BatchNorm statistics; set 0"
+        for name, reason in self.unsuited.items():
+            if name == "mixup" and recipe.mixup is not None:
+                yield "mixup", f"the objective `{self.name}` {reason}; leave it out"
+            elif getattr(recipe.sampling, name, None) is not None:
+                yield "sampling", f"{name}: the objective `{self.name}` {reason}; leave it out"

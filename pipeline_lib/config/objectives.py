@@ -56,6 +56,8 @@ class LabelLoss(ObjectiveSettings):
 
     def recipe_problems(self, recipe: Recipe) -> Iterator[tuple[str, str]]:
         yield from super().recipe_problems(recipe)
+        if self.multi_label and recipe.mixup is not None:
+            yield "mixup", "it does not apply to `multi_label`; set it to null"
         if self.class_weights and recipe.class_balanced:
             yield "class_balanced", "together with `class_weights`, it would overweight the rare classes; use only one"
 
@@ -179,6 +181,10 @@ class FlowRegression(ObjectiveSettings):
     module: ClassVar[str] = "pipeline_lib.objectives.flow_regression"
     reads_motion: ClassVar[bool] = True
     needs_flow: ClassVar[bool] = True
+    unsuited: ClassVar[dict[str, str]] = {
+        "random_erasing": "predicts flow for every pixel, which is undefined for erased ones",
+        "mixup": "predicts the flow of one clip, which is undefined for mixed clips",
+    }
     aux_head_keys: ClassVar[set[str]] = {"endpoint", "decoder", "decoder_width", "unit"}
     endpoint: str = "MaxPool_3a_3x3"
     """Layer that feeds the decoder. The flow rows of Table 6 use the paper's layer 3A."""
@@ -233,6 +239,9 @@ class FlowHistograms(ObjectiveSettings):
     reads_motion: ClassVar[bool] = True
     needs_flow: ClassVar[bool] = True
     modalities: ClassVar[tuple[str, ...]] = ("rgb",)
+    unsuited: ClassVar[dict[str, str]] = dict.fromkeys(
+        ("random_erasing", "mixup"), "predicts the flow of one whole clip"
+    )
     codebook_clips: int = Field(default=200, ge=4)
     """Number of synthetic clips to which the codebooks of the Fisher vectors are fitted."""
 
@@ -245,6 +254,10 @@ class MotionDistillation(ObjectiveSettings):
     task: ClassVar[None] = None
     has_classifier: ClassVar[bool] = False
     modalities: ClassVar[tuple[str, ...]] = ("rgb",)
+    unsuited: ClassVar[dict[str, str]] = dict.fromkeys(
+        ("rand_augment", "random_erasing", "mixup"),
+        "changes its two views by `sampling.color_jitter` alone, as its paper does",
+    )
     losses: list[Literal["visual", "motion", "cross"]] = Field(default=["visual", "motion", "cross"], min_length=1)
     """Loss terms of equation 3: Lv, Lm and Lmv. ``[visual]`` is the paper's RGB-only baseline."""
     temperature: PositiveFloat = 0.1
@@ -331,6 +344,7 @@ class PluginObjective(ObjectiveSettings):
     name: Annotated[str, AfterValidator(one_of(BUILTIN_OBJECTIVES, PLUGINS["objective"]))]
     module: ClassVar[str] = "pipeline_lib.objectives.plugin"
     modalities: ClassVar[tuple[str, ...]] = ("rgb", "flow", "rgb+flow")
+    unsuited: ClassVar[dict[str, str]] = {"mixup": "gets one label per clip"}
     feature_distillation_hint: ClassVar[str] = "pass `teacher_logits=False` to register_objective"
 
     @property

@@ -95,6 +95,18 @@ class Colors(Section):
         return self
 
 
+class RandAugment(Section):
+    """RandAugment (Cubuk et al. 2020) as in torchvision, applied identically to all frames of an RGB clip."""
+
+    num_ops: PositiveInt = 2
+    """Number of operations applied in sequence."""
+    magnitude: int = Field(default=9, ge=0, le=30)
+    """Magnitude of the operations, from 0 to 30."""
+    operations: Literal["all", "colors"] = "all"
+    """``all`` uses all of torchvision's operations. ``colors`` omits the geometric ones (shear, translation, rotation),
+    which would misalign the frames with their flow."""
+
+
 def _check_range(bounds: tuple[float, float]) -> tuple[float, float]:
     if not 0 < bounds[0] <= bounds[1] < inf:
         raise ValueError("a range consists of positive numbers in ascending order")
@@ -104,6 +116,41 @@ def _check_range(bounds: tuple[float, float]) -> tuple[float, float]:
 _IS_RANGE = AfterValidator(_check_range)
 AreaRange = Annotated[tuple[Fraction, Fraction], _IS_RANGE]
 AspectRange = Annotated[tuple[float, float], _IS_RANGE]
+
+
+class Erasing(Section):
+    """Random erasing (Zhong et al. 2020) as in torchvision, with the same rectangle in all frames of a clip.
+
+    Erased pixels are set to zero in the model's input: mid-gray for RGB and no motion for flow.
+    """
+
+    probability: PositiveFraction = 0.25
+    """Probability of erasing a rectangle from a clip."""
+    area: AreaRange = (0.02, 0.33)
+    """Range of the erased area, as a fraction of the frame."""
+    aspect: AspectRange = (0.3, 3.3)
+    """Range of the rectangle's aspect ratio (height / width), sampled log-uniformly."""
+
+
+class MixupConfig(Section):
+    """MixUp (Zhang et al. 2018) and CutMix (Yun et al. 2019) as in torchvision.
+
+    Each clip is mixed with its predecessor in the global batch, using one λ per step. The loss is λ · loss(label) + (1
+    − λ) · loss(other label). A teacher receives the same mixed input as the student.
+    """
+
+    mixup_alpha: NonNegativeFloat = 0.0
+    """MixUp α, with λ ~ Beta(α, α). 0 disables MixUp."""
+    cutmix_alpha: NonNegativeFloat = 0.0
+    """CutMix α. 0 disables CutMix. If both are enabled, each step picks one with equal probability."""
+    probability: PositiveFraction = 1.0
+    """Probability of mixing a batch."""
+
+    @model_validator(mode="after")
+    def _check_alphas(self) -> "MixupConfig":
+        if not (self.mixup_alpha or self.cutmix_alpha):
+            raise ValueError("mixup_alpha: 0 and cutmix_alpha: 0 mix nothing; set one above 0, or leave `mixup` out")
+        return self
 
 
 PadMode: TypeAlias = Literal["loop", "clamp", "pad"]
@@ -162,6 +209,10 @@ class SamplingConfig(Section):
     """Color augmentation of RGB training clips. Null disables it."""
     color_mixing: bool = False
     """Mix, invert and rescale the color channels of each RGB clip at random, so that only motion is reliable."""
+    rand_augment: RandAugment | None = None
+    """RandAugment of RGB training clips, applied before ``color_jitter``. Null disables it."""
+    random_erasing: Erasing | None = None
+    """Random erasing of training clips. Null disables it."""
 
     @field_validator("short_side")
     @classmethod
@@ -175,7 +226,7 @@ class SamplingConfig(Section):
         for name, sides in (("resize", self.resize), ("short_side", self.short_side)):
             if sides and min(sides) < self.crop:
                 raise ValueError(f"crop: {self.crop} does not fit into {name}, {list(sides)}")
-        for name in ("color_jitter", "color_mixing", "area"):
+        for name in ("color_jitter", "color_mixing", "rand_augment", "random_erasing", "area"):
             if getattr(self, name) and self.augmentation == "none":
                 raise ValueError(f"{name}: needs random sampling, but augmentation `none` takes the center; remove one")
         if self.frame_offset is not None and self.spacing != "segments":
@@ -227,6 +278,8 @@ class Recipe(Section):
     class_balanced: bool = Field(default=False, exclude_if=lambda value: not value)
     """Sample every class equally often, with replacement, instead of every video once per epoch."""
     sampling: SamplingConfig
+    mixup: MixupConfig | None = None
+    """MixUp and CutMix. Null disables them."""
     dropout: ProperFraction = 0.2
     """Dropout probability before the classifier."""
     precision: Literal["float32", "bfloat16"] = "float32"
@@ -293,6 +346,8 @@ class Recipe(Section):
         total = self.global_batch_size
         if micro is not None and micro > total:
             raise ValueError(f"micro_batch_size: {micro} is more than global_batch_size, {total}; set at most that")
+        if self.mixup is not None and total < 2:
+            raise ValueError("mixup: a clip is mixed with another of its batch; set global_batch_size to at least 2")
         for name in ("sync_bn", "batch_norm_momentum", "precise_bn_batches"):
             if self.frozen_batch_norm and getattr(self, name):
                 raise ValueError(f"{name}: with frozen_batch_norm the statistics do not change; leave one of them out")

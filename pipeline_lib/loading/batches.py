@@ -6,7 +6,7 @@ import cv2
 import torch
 
 from pipeline_lib.config.registry import CHANNELS, streams
-from pipeline_lib.loading.augmentations import augment_colors
+from pipeline_lib.loading.augmentations import Mixture, augment_colors, erase, mix
 
 
 def input_clip(batch: Mapping[str, torch.Tensor], modality: str) -> torch.Tensor:
@@ -89,16 +89,18 @@ def flip_clips(clips: torch.Tensor, flip: torch.Tensor) -> torch.Tensor:
 def to_model_input(batch: dict[str, torch.Tensor], device: torch.device) -> dict[str, torch.Tensor]:
     """Move a batch from ``ClipReader.read`` to the device, then augment and normalize it.
 
-    Clips are flipped where ``flip`` is set (``flow_flip`` for flow, if present), which also negates u. Frames padded
-    by ``pad_mode: pad`` are exactly 0 (mid-gray, no motion).
+    Clips are flipped where ``flip`` is set (``flow_flip`` for flow, if present), which also negates u. Erased regions
+    and frames padded by ``pad_mode: pad`` are exactly 0 (mid-gray, no motion).
 
     Returns:
         A dict with ``rgb`` (B, 3, T, H, W) and ``flow`` (B, 2, T, H, W; one channel for other motion types) as
         ``channels_last_3d`` float32 in [-1, 1], and ``flow_scale`` (B, 2), the resize factors of u and v. ``labels``,
-        ``videos`` and ``samples`` are passed through.
+        ``videos`` and ``samples`` are passed through. MixUp and CutMix add ``other_labels`` (B,) and the scalar
+        ``lam``, the weight λ of ``labels``.
     """
-    on_cpu = ("flow_stored", "colors")
+    on_cpu = ("erased", "flow_stored", "colors")
     inputs = {name: tensor.to(device, non_blocking=True) for name, tensor in batch.items() if name not in on_cpu}
+    partners = inputs.pop("partners", None)
     flip = inputs.pop("flip")
     flow_flip = inputs.pop("flow_flip", flip)
 
@@ -121,4 +123,15 @@ def to_model_input(batch: dict[str, torch.Tensor], device: torch.device) -> dict
         if padding is not None:
             # This must follow normalization, because zero in normalized RGB is 127.5, which uint8 cannot represent.
             inputs[name].masked_fill_(padding.view(len(padding), 1, -1, 1, 1), 0.0)
+        if "erased" in batch:
+            erase(inputs[name], batch["erased"].tolist())
+        if partners is not None:
+            lam, left, top, right, bottom = batch["mixup"].tolist()
+            box = None if right < 0 else (int(left), int(top), int(right), int(bottom))
+            inputs[name] = mix(inputs[name], partners, Mixture(lam, box))
+    if partners is not None:
+        inputs["other_labels"] = inputs["labels"][partners]
+        inputs["lam"] = inputs.pop("mixup")[0].float()
+        for name in ("labels", "videos", "samples"):
+            inputs[name] = inputs[name][: len(partners)]
     return inputs

@@ -24,8 +24,14 @@ import torch
 from torch import Tensor
 from torch.utils.data import DataLoader, Dataset, get_worker_info
 
-from pipeline_lib.config.training import SamplingConfig
-from pipeline_lib.loading.augmentations import mix_colors, sample_colors
+from pipeline_lib.config.training import MixupConfig, SamplingConfig
+from pipeline_lib.loading.augmentations import (
+    mix_colors,
+    rand_augment,
+    sample_colors,
+    sample_erasing,
+    sample_mixup,
+)
 from pipeline_lib.loading.index import FLOW_STORED, ClipIndex, OpenShards
 from pipeline_lib.loading.jpeg import (
     Encoded,
@@ -262,6 +268,8 @@ class TrainingClips(Dataset[Batch]):
     seed: int
     horizontal_flip: bool
     no_flip_labels: frozenset[int] = frozenset()
+    mixup: MixupConfig | None = None
+    global_batch_size: int = 1
 
     def __post_init__(self) -> None:
         index = self.reader.index
@@ -303,18 +311,30 @@ class TrainingClips(Dataset[Batch]):
 
             - ``targets``: float32 (B, num_classes), 1 for each of a video's labels, if ``multi_label`` is set.
             - ``colors``: (B, 5) parameters from ``sample_colors``.
+            - ``erased``: int64 (B, 4) as (top, left, height, width).
+            - ``partners``: int64 (B,) batch index of each clip's MixUp or CutMix partner. Partners from other
+                micro-batches are appended after the B clips.
+            - ``mixup``: float64 (5,), λ followed by the CutMix box (−1 for MixUp).
         """
-        batch = self._read([self.request(sample) for sample in samples])
+        to_read, mix_params = self._with_partners(samples)
+        batch = self._read([self.request(sample) for sample in to_read])
 
         sampling = self.sampling
         if "rgb" in batch:
-            if sampling.color_mixing:
-                for clip, sample in zip(batch["rgb"].numpy(), samples, strict=True):
+            for clip, sample in zip(batch["rgb"].numpy(), to_read, strict=True):
+                if sampling.rand_augment is not None:
+                    clip[:] = rand_augment(clip, sampling.rand_augment, self.seed, sample)
+                if sampling.color_mixing:
                     clip[:] = mix_colors(clip, generator(self.seed, COLOR_MIXING, sample))
             jitter = sampling.color_jitter
             if jitter is not None:
-                colors = [sample_colors(generator(self.seed, COLORS, sample), jitter) for sample in samples]
+                colors = [sample_colors(generator(self.seed, COLORS, sample), jitter) for sample in to_read]
                 batch["colors"] = torch.tensor(colors, dtype=torch.float32)
+        if sampling.random_erasing is not None:
+            rectangles = [
+                sample_erasing(sampling.random_erasing, sampling.crop, self.seed, sample) for sample in to_read
+            ]
+            batch["erased"] = torch.tensor(rectangles)
 
         if self.multi_label:
             index = self.reader.index
@@ -322,7 +342,7 @@ class TrainingClips(Dataset[Batch]):
             batch["targets"] = torch.from_numpy(np.stack(targets)).clamp_(max=1).float()
         if self.class_weights is not None:
             batch["class_weights"] = self.class_weights
-        return batch
+        return batch | mix_params
 
     def _read(self, requests: Sequence[ClipRequest]) -> Batch:
         index = self.reader.index
@@ -331,6 +351,23 @@ class TrainingClips(Dataset[Batch]):
             own_requests = [resample(request, index.video(request.video)) for request in requests]
             batch |= self.reader.read(own_requests, [modality])
         return batch
+
+    def _with_partners(self, samples: Sequence[int]) -> tuple[list[int], Batch]:
+        """Return the samples to read and, if the step is mixed, the batch's ``partners`` and ``mixup``.
+
+        As in torchvision, partners are the global batch rolled by one, so a micro-batch needs at most one extra clip.
+        """
+        size = self.global_batch_size
+        step = samples[0] // size
+        mixture = None if self.mixup is None else sample_mixup(self.mixup, self.sampling.crop, self.seed, step)
+        if mixture is None:
+            return list(samples), {}
+        partners = [step * size + (sample - 1) % size for sample in samples]
+        to_read = [*samples, *(partner for partner in dict.fromkeys(partners) if partner not in samples)]
+        return to_read, {
+            "partners": torch.tensor([to_read.index(partner) for partner in partners]),
+            "mixup": torch.tensor([mixture.lam, *(mixture.box or (-1, -1, -1, -1))], dtype=torch.float64),
+        }
 
 
 def micro_batch_samples(steps: range, global_batch_size: int, slices: Sequence[tuple[int, int]]) -> Iterator[list[int]]:

@@ -101,7 +101,9 @@ class TrainingObjective(ABC):
             no_flip_labels: Indices of the classes that a flip would change.
         """
         recipe = self.spec.recipe
-        clips = TrainingClips(reader, recipe.sampling, self.spec.seed, flip, no_flip_labels)
+        clips = TrainingClips(
+            reader, recipe.sampling, self.spec.seed, flip, no_flip_labels, recipe.mixup, recipe.global_batch_size
+        )
         if recipe.class_balanced:
             clips.balanced = BalancedVideos(self.spec.seed, reader.index.labels)
         if isinstance(self.settings, LabelLoss):
@@ -140,8 +142,9 @@ def balanced_weights(labels: Sequence[Sequence[int]], num_classes: int) -> Tenso
 def cross_entropy(logits: Tensor, batch: Outputs, label_smoothing: float = 0.0) -> Tensor:
     """Compute the mean cross-entropy of float32 (B, num_classes) logits and the batch's ``labels``.
 
-    Unlabeled clips, whose label is −1, contribute zero to the mean over all clips. A mean over the labeled ones would
-    depend on how the batch is split into micro-batches.
+    With mixup, this is λ · CE(labels) + (1 − λ) · CE(other_labels), where λ is the batch's ``lam``. Unlabeled clips,
+    whose label is −1, contribute zero to the mean over all clips. A mean over the labeled ones would depend on how the
+    batch is split into micro-batches.
 
     Args:
         logits: The model's output.
@@ -149,12 +152,15 @@ def cross_entropy(logits: Tensor, batch: Outputs, label_smoothing: float = 0.0) 
             over the dataset: normalizing them per micro-batch would take most of a rare class's weight away.
         label_smoothing: Probability that is spread evenly over all classes.
     """
-    labels = batch["labels"]
-    losses = F.cross_entropy(logits, labels, ignore_index=-1, reduction="none", label_smoothing=label_smoothing)
-    if "class_weights" in batch:
-        # torch's `weight` also scales the smoothing, which would give a rare class most of every target.
-        losses = batch["class_weights"][labels] * losses
-    return losses.mean()
+
+    def mean_loss(labels: Tensor) -> Tensor:
+        losses = F.cross_entropy(logits, labels, ignore_index=-1, reduction="none", label_smoothing=label_smoothing)
+        if "class_weights" in batch:
+            # torch's `weight` also scales the smoothing, which would give a rare class most of every target.
+            losses = batch["class_weights"][labels] * losses
+        return losses.mean()
+
+    return mixed_metric(mean_loss, batch)
 
 
 def binary_cross_entropy(logits: Tensor, batch: Outputs, label_smoothing: float = 0.0) -> Tensor:
@@ -167,6 +173,19 @@ def binary_cross_entropy(logits: Tensor, batch: Outputs, label_smoothing: float 
     """
     targets = torch.lerp(batch["targets"], logits.new_full((), 0.5), label_smoothing)
     return F.binary_cross_entropy_with_logits(logits, targets, reduction="none").sum(dim=1)
+
+
+def batch_top1(logits: Tensor, batch: Outputs) -> Tensor:
+    """Compute top-1 accuracy. With mixup, the two labels are weighted by λ and 1 − λ."""
+    return mixed_metric(lambda labels: top1(logits, labels), batch)
+
+
+def mixed_metric(metric: Callable[[Tensor], Tensor], batch: Outputs) -> Tensor:
+    """Apply a function of labels (B,) to a batch. With mixup, its two sets of labels are weighted by λ and 1 − λ."""
+    value = metric(batch["labels"])
+    if "lam" not in batch:
+        return value
+    return batch["lam"] * value + (1.0 - batch["lam"]) * metric(batch["other_labels"])
 
 
 def top1(logits: Tensor, labels: Tensor) -> Tensor:

@@ -15,9 +15,9 @@ from pipeline_lib.objectives.base import (
     Outputs,
     TrainingObjective,
     TrainModule,
+    batch_top1,
     binary_cross_entropy,
     cross_entropy,
-    top1,
 )
 
 # Added to each feature's variance, as a fraction of the mean variance, so that a rarely active feature is not amplified
@@ -142,7 +142,7 @@ class ClassificationObjective(TrainingObjective):
         if self.settings.multi_label:
             return {"total": binary_cross_entropy(logits, batch, self.settings.label_smoothing).mean()}
         loss = cross_entropy(logits, batch, self.settings.label_smoothing)
-        return {"total": loss, "top1": top1(logits, batch["labels"])}
+        return {"total": loss, "top1": batch_top1(logits, batch)}
 
 
 build = ClassificationObjective

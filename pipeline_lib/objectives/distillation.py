@@ -24,9 +24,10 @@ from pipeline_lib.objectives.base import (
     Outputs,
     TrainingObjective,
     TrainModule,
+    batch_top1,
     binary_cross_entropy,
     cross_entropy,
-    top1,
+    mixed_metric,
 )
 from pipeline_lib.objectives.distillation_loss import DistillationLoss
 from pipeline_lib.utils.errors import UserError
@@ -182,13 +183,13 @@ class DistillationObjective(TrainingObjective):
             ce_loss = (is_labeled * binary_cross_entropy(logits, batch, settings.label_smoothing)).mean()
         else:
             ce_loss = cross_entropy(logits, batch, settings.label_smoothing)
-        metrics = {} if settings.multi_label else {"top1": top1(logits, batch["labels"])}
+        metrics = {} if settings.multi_label else {"top1": batch_top1(logits, batch)}
         if self.logs_teacher_accuracy:
-            metrics["teacher_top1"] = top1(targets[LOGITS], batch["labels"])
+            metrics["teacher_top1"] = batch_top1(targets[LOGITS], batch)
         if settings.unlabeled:
             # Rescaling estimates the mean over the labeled videos, so adding unlabeled ones does not change λ's role.
             ce_loss = ce_loss / self.labeled_fraction
-            metrics["labeled"] = (batch["labels"] >= 0).float().mean()
+            metrics["labeled"] = mixed_metric(lambda labels: (labels >= 0).float().mean(), batch)
 
         return {
             "total": settings.ce_weight * ce_loss + settings.distill_weight * distill_loss,

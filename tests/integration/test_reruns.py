@@ -101,7 +101,7 @@ def change_what_does_not_matter(project: Project) -> None:
     """Apply an upstream refactoring, edit docstrings and runtime options, and update a library."""
     append(project, "pipeline_lib/training/trainer.py", "\nREFACTORED = True\n")
     append(project, "pipeline_lib/video/shards.py", "\nREFACTORED = True\n")
-    project.edit("pipeline_lib/config/training.py", "\n    dropout:", "\n    new_option: int = 3\n    dropout:")
+    project.edit("pipeline_lib/config/training.py", "\n    mixup:", "\n    new_option: int = 3\n    mixup:")
     project.edit(
         "pipeline_lib/config/model_options.py",
         "\n    depth_multiplier:",

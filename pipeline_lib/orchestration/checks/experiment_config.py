@@ -309,6 +309,13 @@ class _Checks:
         for name, text in objective.recipe_problems(recipe):
             yield f"overrides.{name}", f"{text}."
 
+        rand_augment = recipe.sampling.rand_augment
+        uses_motion = objective.reads_motion or self.has_flow_teacher or "flow" in self.streams
+        if rand_augment and self.experiment.modality == "flow":
+            yield "overrides.sampling", "rand_augment: it does not apply to flow; use `random_erasing` and `mixup`."
+        elif rand_augment and uses_motion and rand_augment.operations == "all":
+            yield "overrides.sampling", "rand_augment.operations: `all` moves pixels, but not their flow; set `colors`."
+
         if recipe.steps == 0 and objective.name != "classification":
             yield "overrides.steps", f"with 0 the objective `{objective.name}` trains nothing."
         if getattr(objective, "normalize_features", False) and not self.options.has_linear_head:

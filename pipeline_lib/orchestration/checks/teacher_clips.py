@@ -13,7 +13,7 @@ from typing import Any
 from pipeline_lib.config.experiments import Experiment
 from pipeline_lib.config.registry import streams
 from pipeline_lib.config.root import Config
-from pipeline_lib.config.training import SamplingConfig
+from pipeline_lib.config.training import Recipe, SamplingConfig
 
 # Crops of 224 out of 256 pixels and of 112 out of 120 differ by 7%, which is less than any scale jitter.
 _ZOOM_TOLERANCE = 0.1
@@ -32,7 +32,7 @@ def teacher_clip_problems(student: Experiment, teacher: Experiment, config: Conf
             f"the teacher {student.teacher} was trained. Give both experiments the same frame format.",
         )
 
-    obstacle = _obstacle_to_resampling(student, teacher)
+    obstacle = _obstacle_to_resampling(student, teacher, recipe)
     changes = _required_changes(recipe.sampling, teacher_sampling, can_resample=obstacle is None)
     if changes:
         if obstacle is None:
@@ -63,12 +63,14 @@ def _frame_format_differences(
     return [key for key in keys if getattr(ours, key) != getattr(theirs, key)]
 
 
-def _obstacle_to_resampling(student: Experiment, teacher: Experiment) -> str | None:
+def _obstacle_to_resampling(student: Experiment, teacher: Experiment, recipe: Recipe) -> str | None:
     """Explain why the teacher cannot get clips of its own size and stride, or return None if it can."""
     if not student.objective.resamples_for_teacher:
         return f"the objective `{student.objective.name}` needs that"
     if student.modality in streams(teacher.modality):
         return f"both take {student.modality}"
+    if recipe.sampling.random_erasing or (recipe.mixup and recipe.mixup.cutmix_alpha):
+        return "random erasing and CutMix change the same pixels in both"
     return None
 
 

@@ -122,7 +122,6 @@ class TrainingKeyframes(TrainingClips):
     ``sampling.resize``, instead of a square crop.
     """
 
-    global_batch_size: int = 1
     boxes: TrainingBoxes = field(default_factory=TrainingBoxes)
     whole_frames: bool = False
 

@@ -136,6 +136,7 @@ def test_an_objectives_options_are_part_of_the_training_spec(example: Example) -
         ({"objective": {"name": "attention"}}, "objective.name"),
         ({"objective": {"name": "distillation", "distance": "cosin"}}, "objective.distance"),
         ({"features": ["stage9"]}, "features"),
+        ({"overrides": {"mixup": {"mixup_alpha": 0.2}}}, "overrides.mixup"),
         ({"teacher": None}, "teacher"),
     ],
 )

@@ -380,6 +380,16 @@ MISTAKES: list[tuple[dict[str, Any], str, tuple[str, ...]]] = [
         ("`frozen_batch_norm`",),
     ),
     (
+        {
+            "experiments": {
+                "teacher_demo": {"modality": "rgb+flow"},
+                "d3d_demo": {"overrides": {"sampling": {"rand_augment": {}}}},
+            }
+        },
+        "experiments.d3d_demo.overrides.sampling",
+        ("`all`",),
+    ),
+    (
         one("baseline_demo", overrides={"steps": 0, "schedule": {"milestones": []}}),
         "experiments.baseline_demo.init_from",
         ("`steps: 0`", "`random`", "weights list"),
@@ -425,6 +435,26 @@ MISTAKES: list[tuple[dict[str, Any], str, tuple[str, ...]]] = [
         one("d3d_demo", objective={"name": "distillation", "endpoint": "Mixed_4f", "teacher_endpoint": "res4"}),
         "experiments.d3d_demo.objective.teacher_endpoint",
         ("s3dg_slim", "`res4`"),
+    ),
+    (
+        one("teacher_demo", overrides={"sampling": {"rand_augment": {}}}),
+        "experiments.teacher_demo.overrides.sampling",
+        ("rand_augment",),
+    ),
+    (
+        one("baseline_demo", modality="rgb+flow", motion="tvl1_small", overrides={"sampling": {"rand_augment": {}}}),
+        "experiments.baseline_demo.overrides.sampling",
+        ("`all`", "`colors`"),
+    ),
+    (
+        one(
+            "baseline_demo",
+            motion="tvl1_small",
+            objective={"name": "flow_regression"},
+            overrides={"mixup": {"mixup_alpha": 1.0}},
+        ),
+        "experiments.baseline_demo.overrides.mixup",
+        ("flow_regression",),
     ),
     (
         one("modist_demo", overrides={"sampling": {"spacing": "segments"}}),

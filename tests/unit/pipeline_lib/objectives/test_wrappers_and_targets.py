@@ -18,6 +18,7 @@ from pipeline_lib.config.objectives import (
     StemDistillation,
 )
 from pipeline_lib.models.base import ClipInput, PooledHead, StagedNetwork
+from pipeline_lib.objectives.base import batch_top1, cross_entropy
 from pipeline_lib.objectives.detection import DetectionObjective, box_losses
 from pipeline_lib.objectives.flow_histograms import flow_histograms
 from pipeline_lib.training.inputs import open_train_index, training_clips
@@ -119,6 +120,13 @@ def test_the_copy_of_an_rgb_teacher_gets_a_new_stem(network):
     objective.attach(network)
     changed = {name for name, value in network.state_dict().items() if not value.equal(before[name])}
     assert changed == {"stages.stem.0.weight", "stages.stem.0.bias"}
+
+
+def test_mixup_equals_soft_targets():
+    batch = {"labels": torch.tensor([0, 1]), "other_labels": torch.tensor([0, 2]), "lam": torch.tensor(0.7)}
+    expected = F.cross_entropy(LOGITS, torch.tensor([[1, 0, 0], [0, 0.7, 0.3]]))
+    torch.testing.assert_close(cross_entropy(LOGITS, batch), expected)
+    assert batch_top1(LOGITS, batch).item() == pytest.approx(0.85)
 
 
 def test_the_multi_label_loss_sums_over_classes_and_smooths_toward_one_half():

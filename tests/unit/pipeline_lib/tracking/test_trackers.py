@@ -26,7 +26,7 @@ SPEC = {
     "split": 1,
     "seed": 3,
     "teacher": {"experiment": "flow", "seed": 0},
-    "recipe": {"schedule": {"lr": 0.05, "milestones": [6]}, "epochs": None},
+    "recipe": {"schedule": {"lr": 0.05, "milestones": [6]}, "mixup": None},
 }
 
 
@@ -44,7 +44,7 @@ def test_tensorboard_gets_flat_hyperparameters(tmp_path: Path) -> None:
     values = parse_session_start_info_plugin_data(contents[SESSION_START_INFO_TAG]).hparams
     assert values["recipe.schedule.lr"].number_value == 0.05
     assert values["recipe.schedule.milestones"].string_value == "[6]"
-    assert values["teacher"].string_value == "flow" and "recipe.epochs" not in values
+    assert values["teacher"].string_value == "flow" and "recipe.mixup" not in values
 
 
 def test_an_unwritable_folder_is_only_a_warning(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
