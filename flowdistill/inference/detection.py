@@ -8,10 +8,10 @@ from pathlib import Path
 from typing import NamedTuple
 
 import cv2
-import matplotlib as mpl
 import numpy as np
-from PIL import Image, ImageDraw, ImageFont
+from PIL import Image, ImageDraw
 
+from flowdistill.inference.captions import caption_font, warn_of_unreadable
 from flowdistill.inference.prediction import top_classes
 from flowdistill.inference.predictor import Predictor
 from pipeline_lib.artifacts.atomic import atomic_path
@@ -45,7 +45,6 @@ _HUB_MODEL = re.compile(r"[\w.-]+/[\w.-]+(?<!\.pth)(?<!\.pt)")
 _MIN_SHORT_SIDE = 480
 # The colorblind-safe palette of Okabe and Ito.
 _COLORS = ("#e69f00", "#56b4e9", "#009e73", "#f0e442", "#d55e00", "#cc79a7")
-_FONT = str(Path(mpl.get_data_path(), "fonts", "ttf", "DejaVuSans.ttf"))
 
 
 class Detections(NamedTuple):
@@ -161,7 +160,7 @@ def draw_boxes(frame: np.ndarray, detections: Detections, classes: Sequence[str]
     image = Image.fromarray(cv2.resize(frame, None, fx=scale, fy=scale, interpolation=cv2.INTER_CUBIC))
     width, height = image.size
     draw = ImageDraw.Draw(image)
-    font = ImageFont.truetype(_FONT, max(12, round(min(height, width) / 34)))
+    font_size = max(12, round(min(height, width) / 34))
 
     boxes = np.rint(detections.boxes * [width, height, width, height]).astype(int).tolist()
     for i, (x1, y1, x2, y2) in enumerate(boxes):
@@ -172,6 +171,7 @@ def draw_boxes(frame: np.ndarray, detections: Detections, classes: Sequence[str]
     for i, (x1, y1, _, _) in enumerate(boxes):
         ranked = top_classes(classes, detections.probabilities[i], k)
         text = "\n".join(f"{name} {probability:.0%}" for name, probability in ranked)
+        font = caption_font("".join(name for name, _ in ranked), font_size)
         _, _, text_width, text_height = draw.textbbox((8, 4), text, font)
         left = max(min(x1, width - text_width), 0)
         top = max(min(y1, height - text_height), 0)
@@ -212,6 +212,7 @@ def detect_actions(
     if head.proposes_boxes and boxes != PERSONS:
         raise UserError(f"{trained.name} proposes its own boxes. Pass `--boxes {PERSONS}` instead of {boxes}.")
 
+    warn_of_unreadable(trained.classes)
     video = predictor.read(path)
     probe = video.source
     assert probe is not None

@@ -7,8 +7,10 @@ from pathlib import Path
 import av
 import numpy as np
 import pytest
+from matplotlib import font_manager
 from small_fit import write_video
 
+from flowdistill.inference import captions
 from flowdistill.inference.timeline import Timeline
 from flowdistill.inference.timeline_files import write
 
@@ -51,3 +53,15 @@ def test_the_page_shows_the_score_of_each_event_and_names_the_model(timeline: Ti
     page = (tmp_path / "a.html").read_text("utf-8")
     assert sorted(map(float, re.findall(r'<rect [^>]*height="(.*?)"', page))) == [0.2, 0.8, 0.8, 0.8]
     assert all(text in page for text in ("<td>0.20</td>", "d3d/&lt;baseline&gt;", "0.64 s"))
+
+
+@pytest.mark.parametrize("is_installed", [False, True])
+def test_captions_use_a_font_with_their_characters_or_get_a_warning(is_installed, monkeypatch, caplog) -> None:
+    # The default font lacks these letters, but the STIX font that comes with Matplotlib has them.
+    names = ("\N{MATHEMATICAL FRAKTUR CAPITAL A}", "\N{MATHEMATICAL FRAKTUR CAPITAL B}")
+    monkeypatch.setattr(captions, "_system_fonts", lambda: [font_manager.findfont("STIXGeneral")] * is_installed)
+    captions._find_font.cache_clear()
+    captions.caption_font.cache_clear()
+
+    captions.warn_of_unreadable(["rest", *names])
+    assert len(caplog.records) == (not is_installed) and "rest" not in caplog.text
