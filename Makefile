@@ -163,7 +163,7 @@ soak: $(STAMP) ## the same tests with larger counts (many kills, many seeds); ho
 # The others train on whole datasets, for up to several hours each (docs/results.md): accuracy, student, detection on JHMDB,
 # encoders, familiarity, timeline and timeline_routes. forest_plot needs their runs, and readme_figure needs its videos.
 # kinetics needs clips of Kinetics, and slow_storage needs FUSE.
-BENCHMARKS := camera checksums dag flow_command flow_stage frames heads loader loader_memory \
+BENCHMARKS := camera checksums dag flow_command flow_stage frames heads inference loader loader_memory \
 	manifest predict probes raft scenes scores training_loader training_step tvl1
 
 .PHONY: benchmarks

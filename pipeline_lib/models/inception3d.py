@@ -17,7 +17,15 @@ from torch import Tensor, nn
 
 from pipeline_lib.config.model_options import InceptionOptions, TemporalInit
 from pipeline_lib.models.base import ClipInput, StagedNetwork
-from pipeline_lib.models.layers import ConvNorm, PaddedMaxPool3d, SelfGate, Triple, batch_norm, init_frame_diff_
+from pipeline_lib.models.layers import (
+    ConvNorm,
+    PaddedMaxPool3d,
+    SelfGate,
+    Triple,
+    batch_norm,
+    init_frame_diff_,
+    is_cpu_inference,
+)
 
 
 class NonLocal(nn.Module):
@@ -166,6 +174,10 @@ class Mixed(nn.Module):
         self.gate = _gate(self.out_channels, config) if config.gates == "blocks" else None
 
     def forward(self, x: Tensor) -> Tensor:
+        # If the kernels are in channels_last_3d, each branch would convert its input to that format separately.
+        if is_cpu_inference(x) and self.Branch_0.get_parameter("Conv2d_0a_1x1.spatial.conv.weight").stride(-1) > 1:
+            x = x.to(memory_format=torch.channels_last_3d)
+
         x = torch.cat([self.Branch_0(x), self.Branch_1(x), self.Branch_2(x), self.Branch_3(x)], 1)
         return x if self.gate is None else self.gate(x)
 

@@ -1,6 +1,6 @@
 """Convolution, normalization and pooling layers, with optional TensorFlow 'SAME' padding."""
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any, cast
 
 import torch
@@ -193,16 +193,82 @@ class PaddedMaxPool3d(nn.Module):
     def forward(self, x_BCTHW: Tensor) -> Tensor:
         sizes = x_BCTHW.shape[2:]
         if self.padding == "same":
+            kernel = list(self.kernel)
             pads = list(map(same_padding, sizes, self.kernel, self.stride))
-            if all(k % 2 == 1 or s > 1 for k, s in zip(self.kernel, self.stride, strict=True)):
-                leading = [before for before, _ in pads]
-                return F.max_pool3d(x_BCTHW, self.kernel, self.stride, leading, ceil_mode=True)
-            # ceil_mode adds no trailing window for an even kernel at stride 1, so pad explicitly.
-            padded = F.pad(x_BCTHW, [n for pair in reversed(pads) for n in pair], value=-torch.inf)
-            return F.max_pool3d(padded, self.kernel, self.stride)
-        kernel = [min(k, n) if k % 2 == 0 else k for k, n in zip(self.kernel, sizes, strict=True)]
-        half_kernel = [k // 2 if k % 2 else 0 for k in self.kernel]
-        return F.max_pool3d(x_BCTHW, kernel, self.stride, half_kernel)
+        else:
+            kernel = [min(k, n) if k % 2 == 0 else k for k, n in zip(self.kernel, sizes, strict=True)]
+            pads = [(k // 2, k // 2) if k % 2 else (0, 0) for k in self.kernel]
+
+        if is_cpu_inference(x_BCTHW):
+            return _separable_max_pool(x_BCTHW, kernel, self.stride, pads)
+
+        leading = [before for before, _ in pads]
+        if self.padding != "same":
+            return F.max_pool3d(x_BCTHW, kernel, self.stride, leading)
+        if all(k % 2 == 1 or s > 1 for k, s in zip(self.kernel, self.stride, strict=True)):
+            return F.max_pool3d(x_BCTHW, self.kernel, self.stride, leading, ceil_mode=True)
+        # ceil_mode adds no trailing window for an even kernel at stride 1, so pad explicitly.
+        padded = F.pad(x_BCTHW, [n for pair in reversed(pads) for n in pair], value=-torch.inf)
+        return F.max_pool3d(padded, self.kernel, self.stride)
+
+
+def is_cpu_inference(x: Tensor) -> bool:
+    """Return whether a tensor is computed on the CPU, without gradients, and not for an export or the compiler."""
+    return x.is_cpu and not (torch.is_grad_enabled() or torch.jit.is_tracing() or torch.compiler.is_compiling())
+
+
+def _separable_max_pool(
+    x_BCTHW: Tensor, kernel: Sequence[int], stride: Sequence[int], pads: Sequence[tuple[int, int]]
+) -> Tensor:
+    """Compute a max pooling one axis at a time, with the same values and memory format as ``max_pool3d``.
+
+    ``max_pool3d`` always computes the indices for a backward pass, and visits each window in full. On a CPU, that is a
+    third of the inference time of I3D and S3D-G (benchmarks/inference.py).
+
+    Args:
+        x_BCTHW: The input.
+        kernel: The window's size along T, H and W.
+        stride: The stride along each of them.
+        pads: The padding before and after each of them.
+    """
+    x = x_BCTHW
+    for dim, window, step, (before, after) in zip((2, 3, 4), kernel, stride, pads, strict=True):
+        if window > 1 or step > 1:
+            x = _max_along(x, dim, window, step, before, after)
+
+    # The strides select the kernel of the next convolution, and with it the rounding. That includes the strides of axes
+    # of length 1, which `contiguous` leaves as they are.
+    memory_format = _output_format(x_BCTHW)
+    strides = torch.empty(x.shape, device="meta", memory_format=memory_format).stride()
+    return x.contiguous(memory_format=memory_format).as_strided(x.shape, strides)
+
+
+def _max_along(x: Tensor, dim: int, window: int, step: int, before: int, after: int) -> Tensor:
+    """Return the maxima of sliding windows along one axis, which has ``before`` and ``after`` elements of padding."""
+    length = (before + x.shape[dim] + after - window) // step + 1
+    inputs = x.movedim(dim, 0)
+    # The padding is shorter than a window, so window i always contains input i · step.
+    outputs = inputs[::step][:length].clone()
+
+    for offset in range(-before, window - before):
+        if offset == 0:
+            continue
+        # Window i also contains input i · step + offset, unless that is padding.
+        first = max(0, -(offset // step))
+        values = inputs[first * step + offset :: step][: max(0, length - first)]
+        maxima = outputs[first : first + len(values)]
+        torch.maximum(maxima, values, out=maxima)
+    return outputs.movedim(0, dim)
+
+
+def _output_format(x_BCTHW: Tensor) -> torch.memory_format:
+    """Return the memory format that PyTorch's operators choose for their output, given the strides of their input."""
+    extent = 0
+    for dim in (1, 4, 3, 2, 0):
+        if x_BCTHW.stride(dim) < extent:
+            return torch.contiguous_format
+        extent = x_BCTHW.stride(dim) * x_BCTHW.shape[dim]
+    return torch.channels_last_3d
 
 
 class ConvNorm(nn.Module):

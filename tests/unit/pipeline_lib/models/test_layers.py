@@ -1,6 +1,7 @@
 """Test individual layers against closed forms: gates, normalization, attention, padding and folded convolutions."""
 
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 import torch
@@ -11,8 +12,9 @@ from markers import slow_except
 from small_networks import built, small
 
 from pipeline_lib.models.batch_norm import set_momentum
+from pipeline_lib.models.build import to_device
 from pipeline_lib.models.inception3d import MIXED, SpatioTemporalLayer
-from pipeline_lib.models.layers import PaddedConv3d, PaddedMaxPool3d, SelfGate, same_padding
+from pipeline_lib.models.layers import PaddedConv3d, PaddedMaxPool3d, SelfGate, kaiming_init, same_padding
 from pipeline_lib.utils.errors import UserError
 
 
@@ -305,3 +307,56 @@ def test_gradients_on_short_clips_match_float64(
         torch.autograd.grad(actual, wanted, factor), torch.autograd.grad(expected, exact, factor.double()), strict=True
     ):
         assert torch.allclose(one, other.float(), rtol=1e-4, atol=1e-5)
+
+
+@st.composite
+def pooling_inputs(draw) -> torch.Tensor:
+    """Draw (B, C, T, H, W) with its axes in any order in memory, and with any strides for axes of length 1."""
+    shape = [draw(st.integers(1, limit)) for limit in (2, 3, 7, 7, 7)]
+    order = draw(st.sampled_from([(0, 1, 2, 3, 4), (0, 2, 3, 4, 1)]) | st.permutations(range(5)))
+    x = torch.empty_permuted(shape, order).copy_(torch.randn(shape))
+    if draw(st.booleans()):
+        x[0, 0, 0, 0, 0] = draw(st.sampled_from([torch.nan, torch.inf, -torch.inf]))
+    strides = [
+        step if size > 1 or draw(st.booleans()) else shape[1] for size, step in zip(shape, x.stride(), strict=True)
+    ]
+    return x.as_strided(shape, strides)
+
+
+@given(
+    x=pooling_inputs(),
+    kernel=st.tuples(*[st.integers(1, 3)] * 3).filter(lambda kernel: max(kernel) > 1),
+    stride=st.tuples(*[st.integers(1, 2)] * 3),
+    padding=st.sampled_from(["same", "symmetric"]),
+)
+@settings(max_examples=500)
+def test_pooling_without_gradients_has_the_values_and_strides_of_max_pool3d(x, kernel, stride, padding) -> None:
+    pool = PaddedMaxPool3d(kernel, stride, padding)
+    expected = pool(x)
+    original = x.clone()
+    with torch.no_grad():
+        actual = pool(x)
+    torch.testing.assert_close(actual, expected, rtol=0, atol=0, equal_nan=True)
+    assert actual.stride() == expected.stride() or expected[0].numel() == 1
+    actual.zero_()
+    torch.testing.assert_close(x, original, rtol=0, atol=0, equal_nan=True)
+
+
+@pytest.mark.parametrize("name", ["i3d", "s3dg_slim", "torchvision/s3d"])
+@pytest.mark.parametrize("is_channels_last", [False, True])
+@pytest.mark.parametrize("shape", [(1, 3, 9, 56, 72), (2, 3, 2, 33, 32)])
+def test_inference_gives_every_endpoint_bit_for_bit_without_max_pool3d(name, is_channels_last, shape) -> None:
+    network = small(name).eval()
+    kaiming_init([network])
+    clip = torch.randn(shape)
+    if is_channels_last:
+        to_device(network, torch.device("cpu"))
+        clip = clip.to(memory_format=torch.channels_last_3d)
+
+    with torch.no_grad():
+        with patch.object(F, "max_pool3d", side_effect=AssertionError):
+            actual = network.forward_features(clip, network.endpoints)
+        # Exports take the general path, and so give the reference.
+        with patch.object(torch.jit, "is_tracing", return_value=True):
+            expected = network.forward_features(clip, network.endpoints)
+    torch.testing.assert_close(actual, expected, rtol=0, atol=0, check_stride=True)
