@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Literal
 from pydantic import BaseModel
 
 from flowdistill.cli.common import STDIN, ModelOptions
+from flowdistill.cli.shards import Shard
 from flowdistill.inference.batch import WRITERS, BatchRecord, Clip, RankedClass, Worker, run_batch, span_of, video_of
 from flowdistill.inference.limits import WarningSummary
 from flowdistill.inference.prediction import Prediction
@@ -91,16 +92,31 @@ def expand_videos(patterns: Iterable[str]) -> dict[str, str]:
     return videos
 
 
-def expand_clips(patterns: Iterable[str]) -> dict[Clip, str]:
-    """Expand patterns as ``expand_videos`` does, and also tables of clips."""
+def expand_clips(patterns: Iterable[str], shard: Shard | None = None) -> dict[Clip, str]:
+    """Expand patterns as ``expand_videos`` does, and also tables of clips. With ``shard``, keep only its videos."""
     clips: dict[Clip, str] = {}
+    names: dict[Clip, str] = {}
     for pattern in patterns:
         path = as_path(pattern)
+        matches: Mapping[Any, str]
         if is_table(path):
-            clips |= dict.fromkeys(read_clips(path), "") or {pattern: "the table is empty"}
+            matches = dict.fromkeys(read_clips(path), "") or {pattern: "the table is empty"}
         else:
-            clips.update(expand_videos([pattern]).items())
-    return clips
+            matches = expand_videos([pattern])
+        clips.update(matches)
+        if shard is not None:
+            names.update({clip: _relative_name(video_of(clip), pattern) for clip in matches})
+    return {clip: problem for clip, problem in clips.items() if shard is None or shard.contains(names[clip])}
+
+
+def _relative_name(video: str, pattern: str) -> str:
+    """Return a video's path below what it has in common with the argument that found it, but at least its file name.
+
+    This name stays the same if a node mounts or copies the folder somewhere else.
+    """
+    parts = path_parts(video)
+    num_common = len(os.path.commonprefix([parts[:-1], path_parts(pattern)]))  # noqa: RUF071 - tuples of whole names
+    return "/".join(parts[num_common:])
 
 
 def path_parts(path: str) -> tuple[str, ...]:
@@ -174,7 +190,7 @@ class Embed(BaseModel):
 
     def start(self, options: ModelOptions) -> Worker:
         """Load the model."""
-        predictor = options.load(self.model)
+        predictor = options.load_for_features(self.model)
 
         def run(clip: Clip) -> BatchRecord:
             video = video_of(clip)
@@ -205,7 +221,7 @@ class Extract(BaseModel):
         """Load the models, and check that the output folder has no features from different models or settings."""
         from flowdistill.inference.features import Extractor
 
-        models = [options.load(self.model)]
+        models = [options.load_for_features(self.model)]
         if self.flow is not None:
             flow_model = options.load(self.flow)
             if flow_model.adapter.clip_network("--flow").config.modality != "flow":
@@ -255,8 +271,8 @@ class Tally:
 
     @property
     def status(self) -> int:
-        """The exit status."""
-        return 0 if self.num_done and not self.num_failed else 1
+        """The exit status. A shard may have no videos, which is not an error."""
+        return 1 if self.num_failed else 0
 
 
 def iterate_results(task: Task, options: ModelOptions, videos: Mapping[Clip, str]) -> Iterator[BatchRecord]:
@@ -297,7 +313,7 @@ def write_results(task: Task, options: ModelOptions, videos: Mapping[Clip, str],
             for video, problem in videos.items()
         )
 
-        if first is None and output.exists():
+        if first is None and videos and output.exists():
             deque(results, maxlen=0)
             print(f"No video could be processed, so {output} was not written.", file=sys.stderr)
         else:

@@ -261,6 +261,20 @@ class ModelOptions(WeightsOptions):
             backbone=self.backbone,
         )
 
+    def load_for_features(self, name: str) -> "Predictor":
+        """Load a model as ``load`` does, or a bare backbone from the Hugging Face Hub or from a folder."""
+        from flowdistill.runs.model_names import is_hub_model
+
+        # A name in one of the user's folders is more likely to be a misspelled run than the name of a Hub model.
+        is_missing_file = Path(name).parent.is_dir() and not Path(name).exists()
+        if is_missing_file or not is_hub_model(name):
+            return self.load(name)
+        from flowdistill.inference.backbone import load_backbone
+
+        selection = {"root": self.root, "split": self.split, "seed": self.seed is not None}
+        reject_options(f"the backbone {name}", **selection, backbone=self.backbone, plugin=self.plugins)
+        return load_backbone(name, self.device, self.cores or cpu.cores())
+
 
 def _is_run_or_export(folder: Path) -> bool:
     from flowdistill.runs.layout import FUSION, is_run

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 from typer import Argument, Option
 
 from flowdistill.cli import common
+from flowdistill.cli.shards import Shard, ShardOption, parse_shard, shard_path
 from pipeline_lib.utils.errors import UserError, counted, first_few
 from pipeline_lib.utils.storage import as_path
 
@@ -113,6 +114,7 @@ def predict(
             "can be repeated, and the formats are .csv, .vtt and .html."
         ),
     ] = None,
+    shard: ShardOption = None,
     as_json: common.AsJson = False,
     *,
     options: common.ModelOptions,
@@ -128,7 +130,9 @@ def predict(
     from flowdistill.cli.batch import Classify
     from flowdistill.inference.video import check_source, is_camera
 
-    outputs = outputs or []
+    part = parse_shard(shard)
+    outputs = [shard_path(path, part) for path in outputs or ()]
+    probabilities = probabilities and shard_path(probabilities, part)
     models = [model, *(average_with or ())]
     options.check_names(models)
     for video in videos:
@@ -143,6 +147,7 @@ def predict(
     has_camera = any(map(is_camera, videos))
     is_stream = has_camera or common.STDIN in videos
     common.reject_options("files and pipes", reconnect=not has_camera and reconnect is not None)
+    common.reject_options("a stream or --boxes", shard=(is_stream or boxes) and shard)
     if is_stream and (timeline or boxes):
         raise UserError("--timeline and --boxes need video files. To get live predictions for a stream, omit them.")
 
@@ -150,7 +155,7 @@ def predict(
         mode = "a timeline (--timeline, --window or --every)"
         common.reject_options(mode, top=top, json=as_json, boxes=boxes)
         settings = {"window": window, "every": every, "num_clips": num_clips, "num_crops": crops}
-        return _write_timelines(task.load(options), videos, outputs, probabilities, threshold, settings)
+        return _write_timelines(task.load(options), videos, part, outputs, probabilities, threshold, settings)
 
     common.reject_options("predictions without --timeline", threshold=threshold)
     output = _single_output(outputs, probabilities, as_json)
@@ -161,7 +166,7 @@ def predict(
     if is_stream:
         settings = {"window": window, "every": every, "reconnect": math.inf if reconnect is None else reconnect}
         return _watch(task, options, videos, output, as_json, settings)
-    return _classify(task, options, videos, output, as_json)
+    return _classify(task, options, videos, part, output, as_json)
 
 
 def _check_positive(**options: float | None) -> None:
@@ -179,15 +184,20 @@ def _single_output(outputs: Sequence[Path], probabilities: Path | None, as_json:
 
 
 def _classify(
-    task: "Classify", options: common.ModelOptions, videos: Sequence[str], output: Path | None, as_json: bool
+    task: "Classify",
+    options: common.ModelOptions,
+    videos: Sequence[str],
+    shard: Shard | None,
+    output: Path | None,
+    as_json: bool,
 ) -> int:
     """Classify files, and write a table or print the results."""
     from flowdistill.cli import batch
 
     if output is None:
-        return batch.print_results(batch.iterate_results(task, options, batch.expand_clips(videos)), as_json)
+        return batch.print_results(batch.iterate_results(task, options, batch.expand_clips(videos, shard)), as_json)
     common.check_output(output, (".csv", ".parquet"))
-    return batch.write_results(task, options, batch.expand_clips(videos), output)
+    return batch.write_results(task, options, batch.expand_clips(videos, shard), output)
 
 
 def _watch(
@@ -250,7 +260,10 @@ def _detect(
 
 
 def features(
-    model: common.Model,
+    model: Annotated[
+        str,
+        Argument(help="A model as `predict` names it, or a backbone on the Hub, such as facebook/dinov2-small."),
+    ],
     videos: Annotated[list[str], Argument(help="Files, folders, globs, s3:// URLs, .txt lists or .csv tables.")],
     output: Annotated[
         Path,
@@ -272,6 +285,7 @@ def features(
         Literal["actionformer", "ms-tcn"] | None,
         Option(help="Arrays of shape (T, D), or (D, T) for MS-TCN.", show_default="actionformer"),
     ] = None,
+    shard: ShardOption = None,
     *,
     options: common.ModelOptions,
 ) -> int:
@@ -281,11 +295,15 @@ def features(
     """
     from flowdistill.cli.batch import Embed, Extract, expand_clips, path_parts, refuse_segments, write_results
 
-    files = expand_clips(videos)
+    part = parse_shard(shard)
     if output.suffix in (".csv", ".parquet"):
         common.reject_options("one vector per video", stride=stride, flow=flow, window=window, layout=layout)
-        common.check_output(output, (output.suffix,), inputs=map(Path, videos))
-        return write_results(Embed(model=model), options, files, output)
+        table = shard_path(output, part)
+        common.check_output(table, (table.suffix,), inputs=map(Path, videos))
+        return write_results(Embed(model=model), options, expand_clips(videos, part), table)
+
+    # The names of the arrays depend on the videos of all shards.
+    files = expand_clips(videos)
     refuse_segments(files, "features -o FOLDER")
 
     # The output mirrors everything below the folder that all inputs have in common.
@@ -300,7 +318,8 @@ def features(
     for name, count in Counter(map(task.file, found)).items():
         if count > 1:
             raise UserError(f"Several videos would be written to {output / name}. Rename one, or leave it out.")
-    return write_results(task, options, files, output / "videos.csv")
+    own_files = files if part is None else expand_clips(videos, part)
+    return write_results(task, options, own_files, shard_path(output / "videos.csv", part))
 
 
 def _timeline_writers(
@@ -336,6 +355,7 @@ def _warn_of_short_videos(context: float, timelines: Sequence["Timeline"]) -> No
 def _write_timelines(
     predictor: "Predictor",
     patterns: Sequence[str],
+    shard: Shard | None,
     outputs: Sequence[Path],
     probabilities: Path | None,
     threshold: float | None,
@@ -348,15 +368,21 @@ def _write_timelines(
 
     predictor.check_windows(**settings)
     predictor.check_threshold(threshold)
-    problems = expand_clips(patterns)
+    problems = expand_clips(patterns, shard)
     refuse_segments(problems, "--timeline")
     videos = [str(video) for video, problem in problems.items() if not problem]
     for pattern in filter(problems.get, problems):
         print(f"{pattern}: {problems[pattern]}.", file=sys.stderr)
-    if not videos:
+    if problems and not videos:
         return 1
 
     writers = _timeline_writers(outputs, probabilities, videos)
+    if not videos:
+        # The files of an earlier run would list videos that are gone.
+        for path, _ in writers:
+            path.unlink(missing_ok=True)
+        print("This shard has no videos.", file=sys.stderr)
+        return 0
 
     # Scored windows are cached until the outputs are written, so that an interrupted command can resume.
     cache = writers[0][0].with_name(f".{writers[0][0].name}.part") if writers else None

@@ -187,6 +187,19 @@ class Adapter(ABC):
         raise UserError(f"{purpose} needs an experiment or a pretrained model; {self.name} is from `fit`.")
 
 
+def window_track(adapter: Adapter, span: float) -> WindowedModel:
+    """Wrap a model that takes whole videos, so that it is applied to each window of ``span`` seconds separately."""
+
+    def embed(video: JpegVideo, starts: np.ndarray) -> Iterator[np.ndarray]:
+        for start in starts:
+            first = int(np.clip(round(start * video.fps), 0, video.num_frames - 1))
+            end = int(np.clip(round((start + span) * video.fps), first + 1, video.num_frames))
+            window = JpegVideo.from_jpegs([video.jpeg(position) for position in range(first, end)], video.fps)
+            yield adapter.features(window, adapter.protocol(), layer=None).numpy()
+
+    return WindowedModel(span, adapter.frame_format, embed)
+
+
 class ClipAdapter(Adapter):
     """Runs an experiment or a pretrained network on clips, using ``num_threads`` threads for optical flow."""
 
@@ -461,12 +474,4 @@ class ViewAdapter(Adapter):
 
     def track(self, path: Path, span: float) -> WindowedModel:
         """Wrap the model so that it yields the features of windows of ``span`` seconds in the video at ``path``."""
-
-        def embed(video: JpegVideo, starts: np.ndarray) -> Iterator[np.ndarray]:
-            for start in starts:
-                first = int(np.clip(round(start * video.fps), 0, video.num_frames - 1))
-                end = int(np.clip(round((start + span) * video.fps), first + 1, video.num_frames))
-                window = JpegVideo.from_jpegs([video.jpeg(position) for position in range(first, end)], video.fps)
-                yield self.features(window, self.protocol(), layer=None).numpy()
-
-        return WindowedModel(span, self.frame_format, embed)
+        return window_track(self, span)

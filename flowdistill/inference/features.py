@@ -21,7 +21,7 @@ from flowdistill.encoders.rows import RowWriter, StoredRows
 from flowdistill.frames.in_memory import encode_frames, stored_fps
 from flowdistill.frames.sliding_windows import VideoReader
 from flowdistill.frames.views import slide
-from flowdistill.inference.adapters import ClipAdapter, ViewAdapter, WindowedModel
+from flowdistill.inference.adapters import ClipAdapter, ViewAdapter, WindowedModel, window_track
 from flowdistill.inference.predictor import Predictor
 from pipeline_lib.artifacts.atomic import atomic_path, write_json
 from pipeline_lib.artifacts.checksums import digest
@@ -226,9 +226,10 @@ class Extractor:
         for model in self.models:
             if isinstance(model, ClipAdapter):
                 tracks.append(_clip_track(model, fps, self.window))
-            else:
-                assert isinstance(model, ViewAdapter)
+            elif isinstance(model, ViewAdapter):
                 tracks.append(model.track(video, self.window or model.config.window))
+            else:
+                tracks.append(window_track(model, self.window or model.window(fps)))
         return tracks
 
     def write(self, video: Path, output: Path) -> str:

@@ -19,10 +19,12 @@ import slurm_project as slurm
 import torch
 import yaml
 from desktop import wait_until
+from documents import REPOSITORY, blocks
 from loopback_server import Resource, loopback_server
 from safetensors.torch import load_file
 from small_fit import write_video
 from small_project import Project, Run, wait_for
+from small_tree import make_run, training_spec
 from surroundings import require
 
 from flowdistill.workflow.doctor import Doctor
@@ -559,3 +561,19 @@ def test_an_array_of_flow_commands_computes_each_video_once_and_survives_a_kille
     assert 0 < sum(int(match[1]) for match in counts) <= num_videos
     assert len(list(tmp_path.glob("rawframes/[!.]*/flow_*.jpg"))) == num_videos * 2 * (num_frames - 1)
     assert not list(tmp_path.glob("rawframes/.*.part"))
+
+
+def test_the_documented_array_of_predict_commands_equals_a_single_run(tmp_path: Path, monkeypatch) -> None:
+    make_run(Layout(tmp_path / "output"), training_spec("d3d_demo"))
+    for seed in range(12):
+        frames = np.random.default_rng(seed).integers(0, 256, (12, 48, 64, 3), np.uint8)
+        write_video(tmp_path / f"videos/{seed}.mp4", frames)
+    monkeypatch.chdir(tmp_path)
+    (block,) = [block for block in blocks(REPOSITORY / "docs/using.md") if block.text.startswith("sbatch")]
+    subprocess.run(block.text.replace("sbatch", "sbatch --wait --mem=2G"), shell=True, check=True, timeout=600)
+
+    subprocess.run(["flowdistill", "predict", "d3d_demo", "videos", "-o", "labels.csv"], check=True)
+    tables = [path.read_text().splitlines() for path in tmp_path.glob("labels-*-of-8.csv")]
+    header, *rows = Path("labels.csv").read_text().splitlines()
+    assert [table[0] for table in tables] == [header] * 8
+    assert sorted(row for table in tables for row in table[1:]) == sorted(rows)

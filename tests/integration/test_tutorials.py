@@ -120,6 +120,15 @@ def test_misuse_is_refused_and_keeps_the_labels(recordings: Path, monkeypatch: p
     assert main(words.split()) == 2 and Path("events.csv").read_text().startswith("path,")
 
 
+@pytest.mark.events
+def test_a_timm_backbone_gives_features(recordings: Path, tmp_path: Path) -> None:
+    command = ["features", "timm/resnet18.a1_in1k", "-o", str(tmp_path)]
+    # A run without results does not lock the folder to its settings.
+    assert main([*command, "missing.mp4"]) == 1
+    assert main([*command, str(recordings / "long.mp4"), "--stride", "1000"]) == 0
+    assert np.load(tmp_path / "long.npy").shape == (1, 512 + 128)
+
+
 CLICK = """<script>
 const player = document.querySelector("video");
 const firstRow = document.querySelector(".timeline svg");

@@ -17,7 +17,8 @@ from many_videos import BAD, NUM_VIDEOS, PREDICT, check_rows, make_videos
 
 from flowdistill import Predictor, load_model
 from flowdistill.__main__ import main
-from flowdistill.cli.batch import expand_videos
+from flowdistill.cli.batch import expand_clips, expand_videos
+from flowdistill.cli.shards import Shard
 from flowdistill.inference.batch import WRITERS, BatchRecord, Worker, run_batch
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.storage import StorageError
@@ -122,3 +123,73 @@ def test_a_parquet_table_is_not_held_in_memory(tmp_path: Path) -> None:
     tracemalloc.stop()
     assert peak < 4 * count * width / 2
     assert pq.read_metadata(tmp_path / "a.parquet").num_rows == count
+
+
+def shard_of_each_video(patterns: list[str], num_shards: int) -> dict[str, int]:
+    shards = [expand_clips(patterns, Shard(number, num_shards)) for number in range(num_shards)]
+    assert sorted(video for shard in shards for video in shard) == sorted(expand_clips(patterns))
+    return {"/".join(Path(video).parts[-2:]): number for number, shard in enumerate(shards) for video in shard}
+
+
+@pytest.mark.parametrize("num_shards", [1, 3, 8])
+@pytest.mark.parametrize("pattern", ["{}", "{}/*/*.mp4", "{}/list.txt", "{}/table.csv"])
+def test_a_video_stays_in_its_shard_when_others_are_added_and_the_folder_moves(pattern, num_shards, tmp_path) -> None:
+    def write_folder(folder: Path, num_videos: int) -> list[str]:
+        # All files have the same name, as in many datasets with one folder per recording.
+        videos = [folder / f"take {number}/video.mp4" for number in reversed(range(num_videos))]
+        for video in videos:
+            video.parent.mkdir(parents=True)
+            video.touch()
+        (folder / "list.txt").write_text("\n".join(map(str, videos)))
+        pd.DataFrame({"path": [video.relative_to(folder) for video in videos]}).to_csv(
+            folder / "table.csv", index=False
+        )
+        return [pattern.format(folder)]
+
+    before = shard_of_each_video(write_folder(tmp_path / "here", 60), num_shards)
+    after = shard_of_each_video(write_folder(tmp_path / "node/scratch", 70), num_shards)
+    assert before.items() < after.items() and set(before.values()) == set(range(num_shards))
+
+
+def test_a_video_that_two_arguments_name_is_in_one_shard(expected: dict) -> None:
+    Path("videos").rename("inner")
+    Path("outer").mkdir()
+    Path("inner").rename("outer/inner")
+    assert len(shard_of_each_video(["outer", "outer/inner", "missing*"], 4)) > NUM_VIDEOS
+
+
+@pytest.mark.parametrize(
+    ("command", "option", "output", "table"),
+    [
+        ("predict", [], "out.csv", "out{}.csv"),
+        pytest.param("predict", ["--timeline"], "out.csv", "out{}.csv", marks=pytest.mark.slow),
+        pytest.param("features", [], "out.csv", "out{}.csv", marks=pytest.mark.slow),
+        pytest.param("features", [], "arrays", "arrays/videos{}.csv", marks=pytest.mark.slow),
+    ],
+)
+def test_the_shards_together_write_what_a_single_run_writes(expected: dict, command, option, output, table) -> None:
+    for path in sorted(Path("videos").iterdir())[5:]:
+        path.unlink()
+    Path("videos/sub").mkdir()
+    Path("videos/00.mkv").rename("videos/sub/00.mkv")
+    words = [command, PREDICT[1], "videos", *option, "--cores=1"]
+    status = main([*words, "-o", f"single/{output}"])
+
+    # With more shards than videos, some are empty.
+    statuses = [main([*words, "-o", f"sharded/{output}", f"--shard={number}/6"]) for number in range(6)]
+    assert max(statuses) == status
+    sharded = pd.concat(pd.read_csv(path, dtype=str) for path in Path("sharded").glob(table.format("-?-of-6")))
+    single = pd.read_csv(Path("single", table.format("")), dtype=str)
+    assert sorted(sharded.to_csv(index=False).splitlines()) == sorted(single.to_csv(index=False).splitlines())
+
+    arrays = [
+        {path.relative_to(name): path.read_bytes() for path in Path(name).rglob("*.npy")}
+        for name in ("single", "sharded")
+    ]
+    assert arrays[0] == arrays[1] and bool(arrays[0]) == (output == "arrays")
+
+
+@pytest.mark.parametrize("words", ["videos --shard 8/8", "videos --shard 1", "videos --shard 0/0", "- --shard 0/2"])
+def test_an_invalid_shard_is_refused(words: str, capsys: pytest.CaptureFixture[str]) -> None:
+    assert main(["predict", "model", *words.split()]) == 2
+    assert "--shard" in capsys.readouterr().err

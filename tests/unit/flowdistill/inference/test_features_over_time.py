@@ -11,6 +11,7 @@ import pandas as pd
 import pytest
 from known_models import FORMAT, clock_frames, color_meter, read_clock, record
 from small_tree import HEIGHT, WIDTH, frames_of, make_run, training_spec, write_video
+from tiny_backbones import tiny_backbone
 from torch import nn
 
 from flowdistill import UserError, load_model
@@ -90,6 +91,24 @@ def test_finished_files_are_reused_and_different_settings_are_never_mixed(
     write_video(FRAMES[::-1], 25.0, Path("other/long.mkv"))
     os.utime("other/long.mkv", (0, 0))
     assert main(["features", "b", "other/long.mkv", "--stride", "8", "-o", "features"]) == 1
+
+
+@pytest.mark.slow
+def test_features_can_be_extracted_with_a_backbone(tmp_path: Path) -> None:
+    video = tmp_path / "long.mkv"
+    write_video(FRAMES, 25.0, video)
+    command = ["features", tiny_backbone("vit", tmp_path / "vit"), str(video)]
+    assert main([*command, "-o", str(tmp_path / "features")]) == 0
+    features = np.load(tmp_path / "features/long.npy")
+    # The features concatenate the class token, the mean token and the moving tokens.
+    assert features.shape == (2, 3 * 24) and not np.allclose(*features)
+
+    # A window that covers the whole video gives the vector of the table.
+    assert main([*command, "-o", str(tmp_path / "whole"), "--window", "100"]) == 0
+    assert main([*command, "-o", str(tmp_path / "table.parquet")]) == 0
+    (vector,) = pd.read_parquet(tmp_path / "table.parquet")["features"]
+    np.testing.assert_allclose(np.load(tmp_path / "whole/long.npy")[0], vector, atol=0.02)
+    assert main([*command, "-o", str(tmp_path / "table.parquet"), "--seed", "0"]) == 2
 
 
 @pytest.fixture
