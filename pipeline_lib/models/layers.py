@@ -248,16 +248,20 @@ def _max_along(x: Tensor, dim: int, window: int, step: int, before: int, after: 
     length = (before + x.shape[dim] + after - window) // step + 1
     inputs = x.movedim(dim, 0)
     # The padding is shorter than a window, so window i always contains input i · step.
-    outputs = inputs[::step][:length].clone()
+    maxima = inputs[::step][:length]
+    outputs = torch.empty_like(maxima)
 
-    for offset in range(-before, window - before):
-        if offset == 0:
-            continue
-        # Window i also contains input i · step + offset, unless that is padding.
-        first = max(0, -(offset // step))
-        values = inputs[first * step + offset :: step][: max(0, length - first)]
-        maxima = outputs[first : first + len(values)]
-        torch.maximum(maxima, values, out=maxima)
+    # The first pass also fills `outputs`, so even a window of one element needs an offset.
+    for offset in [offset for offset in range(-before, window - before) if offset] or [0]:
+        # Windows `first` to `last` also contain input i · step + offset. For the others, that is padding.
+        first = min(length, max(0, -(offset // step)))
+        values = inputs[first * step + offset :: step][: length - first]
+        last = first + len(values)
+        torch.maximum(maxima[first:last], values, out=outputs[first:last])
+        if maxima is not outputs:
+            outputs[:first] = maxima[:first]
+            outputs[last:] = maxima[last:]
+            maxima = outputs
     return outputs.movedim(0, dim)
 
 
