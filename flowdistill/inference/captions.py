@@ -43,7 +43,8 @@ def _find_font(text: str) -> str | None:
 @cache
 def caption_font(text: str, size: int) -> ImageFont.FreeTypeFont:
     """Load a font of ``size`` pixels that has all characters of a text, or else the default font."""
-    return ImageFont.truetype(_find_font(text) or _DEFAULT_FONT, size)
+    # Some fallback fonts for Chinese have no digits, which the probabilities need.
+    return ImageFont.truetype(_find_font(f"{text}0123456789%") or _find_font(text) or _DEFAULT_FONT, size)
 
 
 def _needs_shaping(text: str) -> bool:
@@ -60,6 +61,6 @@ def warn_of_unreadable(classes: Iterable[str]) -> None:
     if unreadable:
         logger.warning(
             f"warning: The captions {first_few(unreadable, 3, ', ')} will be unreadable in the video. Install "
-            "a font for their script, such as Noto Sans (Arabic, Hebrew and Indic scripts also need the library "
-            "FriBiDi). The table next to the video has the full names."
+            "a font for their script, such as Noto Sans CJK (Arabic, Hebrew and Indic scripts also need the "
+            "library FriBiDi). The table next to the video has the full names."
         )
