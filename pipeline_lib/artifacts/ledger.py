@@ -296,21 +296,41 @@ def _move(source: Path, target: Path) -> None:
         source.replace(target)
 
 
+def _store(artifact: Path, folder: Path) -> None:
+    # The artifact is moved out last and moved back first. After a kill, its digest therefore identifies the version
+    # that the remaining companion files belong to.
+    for path in reversed(files_of(artifact)):
+        _move(path, folder / path.name)
+
+
+def remove_if_empty(folder: Path) -> None:
+    """Remove the folder of a version, unless the user has left other files in it."""
+    with suppress(OSError):
+        folder.rmdir()
+
+
 def _backup_name() -> str:
     return f"old-{time.time_ns() // 10**7}"
 
 
 def is_stored(artifact: Path, digest: str) -> bool:
     """Return whether a version can be restored."""
+    stored = version_folder(artifact, digest) / artifact.name
     forced = version_folder(artifact, FORCED) / artifact.name
-    return version_folder(artifact, digest).is_dir() or current_digest(forced) == digest
+    if stored.exists() or current_digest(forced) == digest:
+        return True
+    # A job may have been killed after it had moved only some of the version's files.
+    return any(path.exists() for path in files_of(stored)) and current_digest(artifact) == digest
 
 
-def release(artifact: Path, is_replaced: bool) -> None:
-    """End a forced run: keep the previous result as a backup if it was replaced, else as a version to restore."""
-    folder = version_folder(artifact, FORCED)
-    digest = None if is_replaced else current_digest(folder / artifact.name)
-    _move(folder, version_folder(artifact, digest or _backup_name()))
+def release(artifact: Path) -> None:
+    """End a forced run. The result that it has hidden can be restored again, or is a backup if it was replaced."""
+    hidden = version_folder(artifact, FORCED) / artifact.name
+    digest = current_digest(hidden) or _backup_name()
+    if digest == current_digest(artifact) or (version_folder(artifact, digest) / artifact.name).exists():
+        digest = _backup_name()
+    _store(hidden, version_folder(artifact, digest))
+    remove_if_empty(hidden.parent)
 
 
 def check_replaceable(artifact: Path) -> None:
@@ -332,10 +352,7 @@ def set_aside(artifact: Path, digest: str | None = None) -> None:
         artifact.unlink()
     elif artifact.exists():
         folder = version_folder(artifact, digest or _backup_name())
-        # The artifact is moved out last and moved back first. After a kill, its digest therefore identifies the
-        # version that the remaining companion files belong to.
-        for path in reversed(files_of(artifact)):
-            _move(path, folder / path.name)
+        _store(artifact, folder)
         logger.info(f"The previous {artifact.name} is kept in {folder}")
 
 
@@ -348,7 +365,7 @@ def activate(artifact: Path, digest: str) -> None:
     if folder.is_dir():
         for path in files_of(artifact):
             _move(folder / path.name, path)
-        shutil.rmtree(folder)
+        remove_if_empty(folder)
 
 
 class SharedResult(NamedTuple):
@@ -458,6 +475,8 @@ def begin_forced(layout: Layout, job: Job, description: dict[str, Any]) -> bool:
         if result is None:
             return False
         if job.stage not in UNVERSIONED:
+            # An earlier forced run may have been interrupted, and its hidden result must not be overwritten.
+            release(artifact)
             activate(artifact, result["digest"])
             set_aside(artifact, FORCED)
         elif job.stage != "manifest":
@@ -501,7 +520,7 @@ def record_result(
             if not is_forced or state.results[key]["parts"][CONTENT] == content:
                 result = state.as_successor(key, result)
         if is_forced:
-            release(artifact, is_replaced=True)
+            release(artifact)
 
         # Other keys may have led to the result that this one has just replaced.
         for other_key, other in list(state.results.items()):
@@ -527,7 +546,7 @@ def restore_result(layout: Layout, name: str, description: dict[str, Any]) -> No
     with artifact_lock(artifact):
         state = read_state(layout, name)
         version = state.results[digest(description)]["digest"]
-        release(artifact, is_replaced=False)
+        release(artifact)
         activate(artifact, version)
         if current_digest(artifact) != version:
             raise UserError(f"The stored version of {artifact} is gone or corrupt. Run again to recompute it.")

@@ -271,3 +271,29 @@ def test_a_lineage_changes_with_the_settings_or_on_purpose_but_not_with_the_vide
     forced = record(layout, "abcd", 90, "after an upgrade", is_forced=True)
     assert forced != first
     assert record(layout, "abcde", 90, "with three more videos") == forced
+
+
+def test_notes_beside_a_stored_version_neither_get_lost_nor_stand_in_for_it(lab: Lab) -> None:
+    original, edited = lab.plan(), lab.plan({"frame_formats": {"short64_native": {"jpeg_quality": 50}}})
+    shard = original.layout.frames("mine", "short64_native", "000")
+    update(original, shard)
+    notes = ledger.version_folder(shard, ledger.current_digest(shard)) / "notes.txt"
+    update(edited, shard)
+    notes.write_text("These frames were checked by hand.")
+
+    update(original, shard)
+    assert notes.is_file()
+    shard.unlink()
+    assert update(original, shard) and shard.is_file()
+
+
+def test_a_forced_job_keeps_what_an_interrupted_one_has_hidden(lab: Lab) -> None:
+    original, edited = lab.plan(), lab.plan({"frame_formats": {"short64_native": {"jpeg_quality": 50}}})
+    shard = original.layout.frames("mine", "short64_native", "000")
+    update(original, shard)
+    job = Reruns(original).job(original.layout.key(shard))
+    ledger.begin_forced(original.layout, job, decide(original, shard).description)
+
+    update(edited, shard)
+    update(edited, shard, flags=Flags(forced=frozenset({"extract_frames"})))
+    assert decide(original, shard).action == "restore"
