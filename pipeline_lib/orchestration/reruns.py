@@ -208,6 +208,9 @@ class Reruns:
             elif job.is_shard and decision.result is None and decision.state.results:
                 settings = ledger.describe_settings(job, self.code_in_key(job.name), decision.state)
                 decision = replace(decision, lineage=decision.state.lineage(digest(settings)))
+                if decision.lineage and not (self.layout.root / name).exists():
+                    # Only the videos of this deleted shard have changed, which affects no job unless it reads them.
+                    decision = replace(decision, action="lazy", reason="")
             self._decisions[name] = decision
         return self._decisions[name]
 
@@ -322,7 +325,7 @@ class Reruns:
                 return replace(decision, action="restore")
         elif ledger.is_stored(path, result["digest"]):
             return replace(decision, action="restore", reason="restored from an earlier run, not recomputed")
-        elif job.is_intermediate:
+        elif job.is_shard:
             if path.exists() and ledger.current_digest(path) is None:
                 return replace(decision, action="run", reason="corrupt")
             return replace(decision, action="lazy")
@@ -469,6 +472,8 @@ class Reruns:
             self._built.add(name)
             for other in [other for other in self._decisions if other == name or name in self.manifests(other)]:
                 del self._decisions[other]
+                if other not in self.requested:
+                    self._wanted.discard(other)
                 if other != name:
                     self.scheduled.pop(other, None)
 

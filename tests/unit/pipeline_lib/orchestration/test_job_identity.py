@@ -26,6 +26,7 @@ from pipeline_lib.orchestration.reruns import Reruns
 from pipeline_lib.orchestration.runtime.flags import Flags
 from pipeline_lib.stages import train
 from pipeline_lib.training.trainer import Trainer
+from pipeline_lib.video.shards import Shard
 
 
 @pytest.fixture
@@ -297,3 +298,19 @@ def test_a_forced_job_keeps_what_an_interrupted_one_has_hidden(lab: Lab) -> None
     update(edited, shard)
     update(edited, shard, flags=Flags(forced=frozenset({"extract_frames"})))
     assert decide(original, shard).action == "restore"
+
+
+def test_a_new_video_brings_back_only_the_deleted_shards_that_a_job_reads(lab: Lab) -> None:
+    plan = lab.plan()
+    replicate = plan.replicate("teacher_demo")
+    update(plan, replicate.weights)
+    delete_intermediates(plan)
+
+    lab.write_list(ROWS | {"new": ("a", "validation")})
+    assert update(plan, replicate.weights) == ["manifests/mine/summary.json"]
+    assert not Reruns(plan).pending([plan.layout.key(replicate.weights)])
+
+    # The shard that is needed later has the new video.
+    update(plan, *replicate.training_shards)
+    assert any("new" in Shard(path).index for path in plan.layout.root.glob("motion/*/*/*/*.h5"))
+    assert not update(plan, replicate.weights)
