@@ -34,9 +34,11 @@ from pipeline_lib.orchestration.fidelity import as_published, differences
 from pipeline_lib.orchestration.load_config import CONFIGURATION_FILE, find_project, load
 from pipeline_lib.orchestration.released import (
     checkpoints_in_use,
+    find_shared_formats,
     is_left_out,
     left_out_note,
     with_released,
+    with_validation_sets,
     without_left_out,
 )
 from pipeline_lib.orchestration.sharding import with_shards
@@ -81,12 +83,17 @@ class Plan:
         configuration: A validated configuration.
         sources: The file that set each value, for error messages.
         base: The file of the built-in configuration, without the user's overlays.
+        shared_formats: The result of ``find_shared_formats``, if it must not be taken from the output root again.
     """
 
-    def __init__(self, configuration: Config, sources: Sources, base: Path) -> None:
+    def __init__(
+        self, configuration: Config, sources: Sources, base: Path, shared_formats: dict[str, list[str]] | None = None
+    ) -> None:
         self.layout = Layout(Path(configuration.output))
         self.shared_store = Layout(Path(configuration.shared_store)) if configuration.shared_store else None
-        self.configuration = with_shards(configuration, list(filter(None, [self.layout, self.shared_store])))
+        layouts = list(filter(None, [self.layout, self.shared_store]))
+        self.shared_formats = find_shared_formats(configuration, layouts) if shared_formats is None else shared_formats
+        self.configuration = with_shards(with_validation_sets(configuration, self.shared_formats), layouts)
         self._given = configuration
         self.targets = {name: without_left_out(target, configuration) for name, target in configuration.named().items()}
         self._replicates: dict[str, list[Replicate]] = {}
@@ -98,7 +105,7 @@ class Plan:
     def published(self) -> Config:
         """The built-in configuration, with the papers' experiments at full scale and their initial weights."""
         built_in = load(self.base)[0].model_copy(update={"use_released": self.configuration.use_released})
-        return as_published(with_released(built_in))
+        return as_published(with_validation_sets(with_released(built_in), self.shared_formats))
 
     @cached_property
     def released(self) -> "Plan":

@@ -4,9 +4,10 @@ The replacement happens when the configuration is loaded. A replaced experiment 
 the experiments that started from it start from the checkpoint, so they do not need its dataset.
 """
 
-from collections.abc import Collection
+from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
+from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.config.experiments import Experiment, ReleasedCheckpoint, Target
 from pipeline_lib.config.objectives import Classification
 from pipeline_lib.config.root import Config
@@ -32,11 +33,60 @@ def with_released(config: Config) -> Config:
     experiments = dict(config.experiments)
     for name, entry in config.experiments.items():
         if isinstance(entry, Experiment) and name in checkpoints and entry.objective.has_classifier:
-            experiments[name] = _without_training(entry, checkpoints[name], config)
+            experiments[name] = _without_training(entry, checkpoints[name])
         elif isinstance(entry, Experiment):
             starts = {"init_from": entry.init_from, "flow_init_from": entry.flow_init_from}
             changes = {key: checkpoints[start].weights for key, start in starts.items() if start in checkpoints}
             experiments[name] = entry.model_copy(update=changes)
+    return config.model_copy(update={"experiments": experiments})
+
+
+def find_shared_formats(config: Config, layouts: Sequence[Layout]) -> dict[str, list[str]]:
+    """Map each dataset to the frame formats in which a checkpoint is evaluated on the shards of the whole dataset.
+
+    These are the formats that have been extracted for the dataset, but not separately for its validation set.
+    """
+    formats: dict[str, list[str]] = {}
+    if config.use_released is not True:
+        return formats
+    for name, dataset in config.datasets.items():
+        if f"{name}_validation" not in config.datasets:
+            continue
+        # Deleted shards count if they can be extracted again, so that freeing space does not repeat an evaluation.
+        include_deleted = not dataset.keep_manifest
+        of_dataset = _extracted_formats(layouts, name, include_deleted)
+        of_validation_set = _extracted_formats(layouts, f"{name}_validation", include_deleted)
+        formats[name] = sorted(of_dataset - of_validation_set)
+    return formats
+
+
+def _extracted_formats(layouts: Sequence[Layout], dataset: str, include_deleted: bool) -> set[str]:
+    formats = set()
+    for layout in layouts:
+        formats.update(path.parent.name for path in layout.root.glob(f"frames/{dataset}/*/[0-9]*.h5"))
+        if include_deleted:
+            formats.update(path.parents[1].name for path in layout.token("frames", dataset).glob("*/*/state.json"))
+    return formats
+
+
+def with_validation_sets(config: Config, shared_formats: Mapping[str, Collection[str]]) -> Config:
+    """Evaluate the checkpoints of ``use_released: true`` on validation sets, so that no training video is extracted.
+
+    Args:
+        config: A configuration from ``with_released``.
+        shared_formats: The result of ``find_shared_formats``. Experiments with these formats keep their dataset.
+    """
+    # With a list, other experiments are pretrained on the whole dataset anyway.
+    if config.use_released is not True:
+        return config
+    experiments = dict(config.experiments)
+    for name in checkpoints_in_use(config):
+        entry = experiments[name]
+        assert isinstance(entry, Experiment)
+        validation = f"{entry.dataset}_validation"
+        has_frames = entry.frame_format in shared_formats.get(entry.dataset, ())
+        if entry.objective.has_classifier and validation in config.datasets and not has_frames:
+            experiments[name] = entry.model_copy(update={"dataset": validation})
     return config.model_copy(update={"experiments": experiments})
 
 
@@ -74,7 +124,7 @@ def left_out_note(names: Collection[str]) -> str:
     )
 
 
-def _without_training(experiment: Experiment, checkpoint: ReleasedCheckpoint, config: Config) -> Experiment:
+def _without_training(experiment: Experiment, checkpoint: ReleasedCheckpoint) -> Experiment:
     """Return an experiment that only evaluates its released checkpoint."""
     changes: dict[str, Any] = {
         "init_from": checkpoint.weights,
@@ -85,8 +135,4 @@ def _without_training(experiment: Experiment, checkpoint: ReleasedCheckpoint, co
         "teacher": None,
         "seeds": experiment.seeds[:1],
     }
-    # Unless other experiments are pretrained beside it, the frames of the training videos are not needed.
-    validation = f"{experiment.dataset}_validation"
-    if config.use_released is True and validation in config.datasets:
-        changes["dataset"] = validation
     return experiment.model_copy(update=changes)

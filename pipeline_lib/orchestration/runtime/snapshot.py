@@ -50,8 +50,9 @@ def take_snapshot(plan: Plan, project: Path, invocation_id: str) -> Path:
     _copy_plugins(folder)
 
     stored = {"values": plan.sources.values, "sweep_points": plan.sources.sweep_points, "base": str(plan.base)}
-    # Cluster jobs must not choose these again, from annotations that may have changed in the meantime.
+    # Cluster jobs must not choose these again, from annotations and shards that may have changed in the meantime.
     stored["num_shards"] = {name: dataset.shards for name, dataset in plan.configuration.datasets.items()}
+    stored["shared_formats"] = plan.shared_formats
     (folder / "config.json").write_text(json.dumps(stored, default=str), encoding="utf-8")
     return folder
 
@@ -72,7 +73,7 @@ def load_snapshot_plan(folder: Path) -> Plan:
         for name, dataset in configuration.datasets.items()
     }
     configuration = configuration.model_copy(update={"datasets": datasets})
-    return Plan(configuration, sources, code_folder(folder) / CONFIGURATION_FILE)
+    return Plan(configuration, sources, code_folder(folder) / CONFIGURATION_FILE, stored["shared_formats"])
 
 
 def _code_files(project: Path) -> Iterator[tuple[str, Path]]:

@@ -1,15 +1,19 @@
 """Test the setting ``use_released``, which replaces pretrainings by their authors' checkpoints."""
 
+import shutil
 from pathlib import Path
 from typing import Any
 
 import pytest
+from ledger_entries import update
+from tiny_lab import Lab
 
 from pipeline_lib.config.experiments import IMPORTED, Experiment
 from pipeline_lib.config.models import incompatibilities
 from pipeline_lib.models.pretrained.sources import SOURCES
 from pipeline_lib.orchestration.plan import Plan, load_plan
 from pipeline_lib.orchestration.released import checkpoints_in_use
+from pipeline_lib.orchestration.runtime.snapshot import load_snapshot_plan, take_snapshot
 from pipeline_lib.planning.replicate import with_sources
 from pipeline_lib.utils.errors import UserError
 
@@ -116,3 +120,42 @@ def test_a_variant_is_not_replaced_by_its_parents_checkpoint(planned: Any) -> No
     assert plan.replicate("variant").recipe.steps == 140_000
     with pytest.raises(UserError, match="variant"):
         plan.datasets_behind("variant")
+
+
+def kinetics_lab(lab: Lab, *edits: dict[str, Any]) -> Plan:
+    """Plan a lab whose videos stand in for Kinetics-400, with a model that has a released checkpoint."""
+    dataset = lab.changes()["datasets"]["mine"]
+    model = {"name": "slow_r50", "options": {"depth": 18, "width": 4}}
+    own = {"extends": "teacher_demo", "dataset": "kinetics400", "modality": "rgb", "motion": None, "model": model}
+    own |= {"stage": "train_baseline", "released": {"weights": str(lab.folder / "authors.safetensors")}}
+    tuned = {"extends": "own", "dataset": "mine", "stage": "finetune", "init_from": "own"}
+    experiments = {"own": own, "authors": {"extends": "own", "seeds": [7]}, "tuned": tuned}
+    return lab.plan({"datasets": {"kinetics400": dataset}, "experiments": experiments}, *edits)
+
+
+def test_a_checkpoint_is_evaluated_on_the_frames_that_a_lab_has(repository: Path, tmp_path: Path) -> None:
+    lab = Lab(repository, tmp_path)
+    released = {"use_released": True}
+    before = kinetics_lab(lab, released)
+    assert before.replicate("own").dataset == "kinetics400_validation"
+    snapshot = take_snapshot(before, repository, "test")
+
+    plan = kinetics_lab(lab)
+    update(plan, *plan.replicate("own").training_shards)
+    assert kinetics_lab(lab, released).replicate("own").shard_owner == "kinetics400"
+    assert load_snapshot_plan(snapshot).replicate("own").dataset == "kinetics400_validation"
+    # Another format would have to be extracted from all training videos too.
+    other_format = {"experiments": {"own": {"frame_format": "short48_native"}}}
+    assert kinetics_lab(lab, released, other_format).replicate("own").dataset == "kinetics400_validation"
+
+    shutil.rmtree(plan.layout.root / "frames")
+    assert kinetics_lab(lab, released).replicate("own").dataset == "kinetics400"
+
+
+def test_a_checkpoint_stays_with_the_validation_frames_that_were_extracted_for_it(
+    repository: Path, tmp_path: Path
+) -> None:
+    lab = Lab(repository, tmp_path)
+    for plan in (kinetics_lab(lab, {"use_released": True}), kinetics_lab(lab)):
+        update(plan, *plan.replicate("own").training_shards)
+    assert kinetics_lab(lab, {"use_released": True}).replicate("own").dataset == "kinetics400_validation"
