@@ -89,6 +89,8 @@ class Job:
         files: The paths of external input files, such as annotations, by label.
         plugins: The plug-ins to load first. Only those in ``modules`` affect the result.
         other_outputs: The further files that the rule declares, as glob patterns below the output root.
+        use_released: The value of that setting. It is not part of the key, but a training records it, so that the user
+            can be told when it is the reason for replacing a model.
     """
 
     name: str
@@ -99,6 +101,7 @@ class Job:
     files: Mapping[str, str] = field(default_factory=dict)
     plugins: tuple[str, ...] = ()
     other_outputs: Sequence[str] = ()
+    use_released: bool | Sequence[str] = False
 
     @property
     def is_intermediate(self) -> bool:
@@ -408,7 +411,10 @@ class RunningJob(NamedTuple):
         if not self.job.is_shard and self.job.stage != "train":
             return {}
         settings = describe_settings(self.job, self.description["code"], State(description=self.description))
-        return {"job": {"description": self.description, "settings": digest(settings)}}
+        job = {"description": self.description, "settings": digest(settings)}
+        if self.job.stage == "train" and self.job.use_released:
+            return {"job": job, "use_released": self.job.use_released}
+        return {"job": job}
 
 
 RUNNING: ContextVar[RunningJob | None] = ContextVar("running", default=None)

@@ -199,6 +199,7 @@ class Jobs:
             files,
             plugin_sources(*modules),
             other_outputs=[pattern.format(**wildcards) for pattern in rule.outputs[1:]],
+            use_released=self.config.use_released,
         )
 
         output = (root / name).parent if job.other_outputs else root / name

@@ -8,21 +8,27 @@ from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
 from pipeline_lib.artifacts.layout import Layout
+from pipeline_lib.artifacts.provenance import Record
 from pipeline_lib.config.experiments import Experiment, ReleasedCheckpoint, Target
 from pipeline_lib.config.objectives import Classification
 from pipeline_lib.config.root import Config
 from pipeline_lib.config.training import merged
 from pipeline_lib.orchestration.checks.config_references import ancestors
+from pipeline_lib.planning.replicate import Replicate, with_sources
+from pipeline_lib.utils.errors import listing
 
 _PRETRAINING_DATASETS = ("kinetics400", "kinetics600", "sports1m")
+
+
+def _selects(use_released: bool | list[str], name: str) -> bool:
+    return name in use_released if isinstance(use_released, list) else use_released
 
 
 def checkpoints_in_use(config: Config) -> dict[str, ReleasedCheckpoint]:
     """Return the checkpoints that ``use_released`` selects, by the name of the experiment that each replaces."""
     checkpoints = {}
     for name, entry in config.experiments.items():
-        is_selected = name in config.use_released if isinstance(config.use_released, list) else config.use_released
-        if is_selected and isinstance(entry, Experiment) and entry.released is not None:
+        if _selects(config.use_released, name) and isinstance(entry, Experiment) and entry.released is not None:
             checkpoints[name] = entry.released
     return checkpoints
 
@@ -122,6 +128,34 @@ def left_out_note(names: Collection[str]) -> str:
         f"`use_released: true` leaves out what needs a new training on Kinetics or Sports-1M: {', '.join(names)}. "
         "To train these too, set `use_released` to false, or to a list of the experiments to replace."
     )
+
+
+def describe_switch(replicate: Replicate, record: Record) -> str:
+    """Say how ``use_released`` has changed a replicate since a training with this provenance, or return ""."""
+    config = replicate.configuration
+    earlier = record.get("use_released", False)
+    if not record or earlier == config.use_released:
+        return ""
+
+    lineage = {source.experiment: source.trained for source in with_sources([replicate])}
+    starts = {start for entry in lineage.values() for start in (entry.init_from, entry.flow_init_from)}
+    checkpoints = checkpoints_in_use(config)
+    replaced = [name for name in checkpoints if checkpoints[name].weights in starts and not _selects(earlier, name)]
+    if replaced:
+        return f"`use_released` replaces {listing(replaced)} with the authors' checkpoint"
+
+    replaceable = [name for name in lineage if lineage[name].released is not None]
+    trained = [name for name in replaceable if _selects(earlier, name) and name not in checkpoints]
+    if trained:
+        return f"`use_released` no longer replaces {listing(trained)} with the authors' checkpoint"
+    return ""
+
+
+def earlier_setting(record: Record) -> str:
+    """Format the value of ``use_released`` that a training had, as in ``use_released: [teacher_k400]``."""
+    value = record.get("use_released", False)
+    text = f"[{', '.join(value)}]" if isinstance(value, list) else str(value).lower()
+    return f"`use_released: {text}`"
 
 
 def _without_training(experiment: Experiment, checkpoint: ReleasedCheckpoint) -> Experiment:

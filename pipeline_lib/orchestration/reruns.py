@@ -12,20 +12,25 @@ from pathlib import Path
 from typing import Any, Literal
 
 from pipeline_lib.artifacts import ledger
+from pipeline_lib.artifacts.checkpoint_files import read_provenance
 from pipeline_lib.artifacts.checksums import digest
 from pipeline_lib.artifacts.code_choices import code_in_key
 from pipeline_lib.artifacts.fingerprint import code_identity
 from pipeline_lib.artifacts.layout import SCORES, SUMMARY, SYNTHETIC, WEIGHTS, Layout
 from pipeline_lib.artifacts.ledger import Job, State, describe, read_state
 from pipeline_lib.artifacts.manifest_summary import find_manifest
-from pipeline_lib.artifacts.provenance import Record, require_record
+from pipeline_lib.artifacts.provenance import Record, read_record, require_record
 from pipeline_lib.config.experiments import IMPORTED
 from pipeline_lib.config.relative_paths import convert_paths
 from pipeline_lib.orchestration.changes import MAX_CHANGES, describe_changes, differences
 from pipeline_lib.orchestration.jobs import THREADS, Jobs, UnknownArtifactError
 from pipeline_lib.orchestration.plan import Plan
+from pipeline_lib.orchestration.released import describe_switch, earlier_setting
 from pipeline_lib.orchestration.runtime.flags import Flags
 from pipeline_lib.utils.errors import UserError, first_few
+
+RESTORED = "restored from an earlier run, not recomputed"
+"""The reason of a decision to restore a result, unless there is a more specific one."""
 
 _MAX_LINES = 12
 
@@ -211,8 +216,14 @@ class Reruns:
                 if decision.lineage and not (self.layout.root / name).exists():
                     # Only the videos of this deleted shard have changed, which affects no job unless it reads them.
                     decision = replace(decision, action="lazy", reason="")
+            elif job.stage == "train" and decision.action != "done":
+                switch = self._describe_switch(name, read_record(self.layout.root / name))
+                decision = replace(decision, reason=switch or decision.reason)
             self._decisions[name] = decision
         return self._decisions[name]
+
+    def _describe_switch(self, name: str, record: Record | None) -> str:
+        return describe_switch(self.jobs.replicate(self.jobs.wildcards(name)), record or {})
 
     @cached_property
     def shared_store(self) -> Layout | None:
@@ -324,7 +335,7 @@ class Reruns:
             if job.stage not in ledger.UNVERSIONED:
                 return replace(decision, action="restore")
         elif ledger.is_stored(path, result["digest"]):
-            return replace(decision, action="restore", reason="restored from an earlier run, not recomputed")
+            return replace(decision, action="restore", reason=RESTORED)
         elif job.is_shard:
             if path.exists() and ledger.current_digest(path) is None:
                 return replace(decision, action="run", reason="corrupt")
@@ -529,6 +540,28 @@ class Reruns:
             return None
         return max((self.layout.root / name).with_name("checkpoints").glob("step_*.pt"), default=None)
 
+    def switch_warning(self, name: str) -> str:
+        """Warn if a change of ``use_released`` is about to displace a trained model. Otherwise, return ""."""
+        if self.job(name).stage != "train" or self.decide(name).action == "done":
+            return ""
+        weights = self.layout.root / name
+        record = read_record(weights) or {}
+        switch = self._describe_switch(name, record)
+        # Weights without training steps are only a copy of the authors' checkpoint.
+        if not switch or record["parameters"]["recipe"].get("steps") == 0:
+            return ""
+        return (
+            f"warning: {switch}, so a run sets the trained model in {weights.parent} aside. The model is kept, and "
+            f"{earlier_setting(record)} brings it back without any training."
+        )
+
+    def training_warnings(self, names: Iterable[str]) -> list[str]:
+        """Say which trained models and checkpoints among these artifacts are displaced or resumed from, and why."""
+        warnings = []
+        for name in names:
+            warnings += [self.switch_warning(name), self.checkpoint_warning(name)]
+        return list(filter(None, warnings))
+
     def checkpoint_warning(self, name: str) -> str:
         """Say if a training has an entry in ``resume``, or may not resume from its own checkpoint. Else return ""."""
         decision = self.decide(name)
@@ -544,6 +577,7 @@ class Reruns:
         started = ledger.checkpoint_job(checkpoint)
         changes = started and describe_changes(started, self.expected(name, started))
         if changes:
+            changes = self._describe_switch(name, read_provenance(checkpoint)) or changes
             return f"warning: {checkpoint} will be set aside ({changes}). To resume from it, undo the change."
         if not started or decision.description is None:
             return f"note: {checkpoint} will be set aside if the inputs or the settings of its training have changed."
@@ -551,14 +585,12 @@ class Reruns:
 
     def explain(self) -> str:
         """Explain why results are out of date and checkpoints are set aside, omitting reasons already given."""
-        lines = []
-        messages = []
-        for name in reversed(self.closure(self.requested)):
-            warning = self.checkpoint_warning(name)
-            if warning and warning not in self._explained:
-                self._explained.add(warning)
-                messages.append(warning)
+        names = self.closure(self.requested)[::-1]
+        messages = [warning for warning in self.training_warnings(names) if warning not in self._explained]
+        self._explained.update(messages)
 
+        lines = []
+        for name in names:
             reason = self.decide(name).reason
             is_shard = name.startswith(("frames/", "motion/", "proposals/"))
             line = f"{name.rpartition('/')[0] if is_shard else name}: {reason}"

@@ -21,7 +21,7 @@ from pipeline_lib.config.experiments import IMPORTED
 from pipeline_lib.download.summary import describe_changes, describe_failures
 from pipeline_lib.orchestration.jobs import STAGE_RULES, UnknownArtifactError
 from pipeline_lib.orchestration.plan import Plan
-from pipeline_lib.orchestration.reruns import Reruns
+from pipeline_lib.orchestration.reruns import RESTORED, Reruns
 from pipeline_lib.orchestration.runtime.invocations import (
     ActiveInvocation,
     InvocationRecord,
@@ -274,7 +274,8 @@ def stale_reason(reruns: Reruns, name: str) -> str:
     decision = reruns.decide(name)
     if decision.action == "restore":
         source = "linked from the shared store" if decision.is_shared else "restored from an earlier run"
-        return f"the result for this configuration can be {source}"
+        restoring = f"the result for this configuration can be {source}"
+        return restoring if decision.reason in ("", RESTORED) else f"{decision.reason}, and {restoring}"
     if decision.reason:
         return decision.reason
     inputs = dict.fromkeys(stage_name(other) for other in reruns.upstream(name) if not reruns.decide(other).result)
@@ -451,6 +452,7 @@ def stale_warning(plan: Plan, target: str) -> str:
     try:
         names = reruns.pending(map(reruns.jobs.name, plan.report_inputs(target)))
         reasons = {stage_name(name): stale_reason(reruns, name) for name in reruns.in_order(names)}
+        switches = "".join(f"{warning}\n" for warning in map(reruns.switch_warning, names) if warning)
     except UserError as error:
         return f"warning: It could not be checked whether these results are up to date. {error}"
     if not reasons:
@@ -458,6 +460,6 @@ def stale_warning(plan: Plan, target: str) -> str:
     lines = first_few((f"{name}: {reason}" for name, reason in reasons.items()), 8, "\n  ")
     return (
         f"warning: These results are stale. They describe an earlier configuration, code or dataset:\n  {lines}\n"
-        f"To update them, run `{suggest('run', target)}`, with your --profile on a cluster.\n"
+        f"{switches}To update them, run `{suggest('run', target)}`, with your --profile on a cluster.\n"
         f"`{suggest('status', target)}` shows all stages."
     )

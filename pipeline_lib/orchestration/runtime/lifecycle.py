@@ -286,10 +286,10 @@ class Invocation:
 
     def _dry_run_summary(self) -> str:
         """Format what would run and why, and what finished work that would cost."""
-        checkpoint_warnings = filter(None, map(self.reruns.checkpoint_warning, self.reruns.selected()))
+        warnings = self.reruns.training_warnings(self.reruns.selected())
         describe = result_options.preview if PREVIEW_FILE in os.environ else result_options.dry_run_table
         requests = describe_requests(self.reruns) if self.flags.submits_jobs else ""
-        paragraphs = [describe(self.reruns), requests, "\n".join(checkpoint_warnings)]
+        paragraphs = [describe(self.reruns), requests, "\n".join(warnings)]
         edits = find_code_edits(self.reruns)
         if self._needs_confirmation(edits):
             paragraphs.append(f"warning: {self._question(edits)}")

@@ -5,15 +5,19 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from ledger_entries import update
+from ledger_entries import decide, update
 from tiny_lab import Lab
 
+from flowdistill.__main__ import main
 from pipeline_lib.config.experiments import IMPORTED, Experiment
 from pipeline_lib.config.models import incompatibilities
 from pipeline_lib.models.pretrained.sources import SOURCES
 from pipeline_lib.orchestration.plan import Plan, load_plan
 from pipeline_lib.orchestration.released import checkpoints_in_use
+from pipeline_lib.orchestration.reruns import Reruns
+from pipeline_lib.orchestration.runtime.result_options import dry_run_table
 from pipeline_lib.orchestration.runtime.snapshot import load_snapshot_plan, take_snapshot
+from pipeline_lib.orchestration.status import stale_warning, workflow_status
 from pipeline_lib.planning.replicate import with_sources
 from pipeline_lib.utils.errors import UserError
 
@@ -159,3 +163,47 @@ def test_a_checkpoint_stays_with_the_validation_frames_that_were_extracted_for_i
     for plan in (kinetics_lab(lab, {"use_released": True}), kinetics_lab(lab)):
         update(plan, *plan.replicate("own").training_shards)
     assert kinetics_lab(lab, {"use_released": True}).replicate("own").dataset == "kinetics400_validation"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("value", [True, ["own"]])
+def test_a_displaced_training_names_the_setting_and_comes_back(
+    repository: Path, tmp_path: Path, value: bool | list[str]
+) -> None:
+    lab = Lab(repository, tmp_path)
+    plan = kinetics_lab(lab)
+    own, tuned, authors = (plan.replicate(name).weights for name in ("own", "tuned", "authors"))
+    update(plan, own, tuned, authors)
+    shutil.copy(authors, tmp_path / "authors.safetensors")
+    trained = {path: path.read_bytes() for path in (own, tuned)}
+
+    def explanations(plan: Plan, experiment: str) -> list[str]:
+        reruns = Reruns(plan)
+        status = workflow_status(reruns, [plan.replicate(experiment).weights])
+        return [status.stages[-1].detail, dry_run_table(reruns), reruns.explain(), stale_warning(plan, experiment)]
+
+    # The second time, the other models are restored instead of computed.
+    for _ in range(2):
+        released = kinetics_lab(lab, {"use_released": value})
+        for experiment in ("own", "tuned"):
+            assert all("use_released" in text for text in explanations(released, experiment))
+            assert "`use_released: false`" in stale_warning(released, experiment)
+        import_weights(released, own)
+        update(released, own, tuned)
+        assert all(path.read_bytes() != content for path, content in trained.items())
+
+        assert all("use_released" in text for text in explanations(plan, "tuned"))
+        assert {decide(plan, path).action for path in trained} == {"restore"}
+        update(plan, own, tuned)
+        assert all(path.read_bytes() == content for path, content in trained.items())
+
+    # The setting is not blamed for another change, even if it has changed too.
+    edited = kinetics_lab(lab, {"use_released": value, "experiments": {"authors": {"train_fraction": 0.5}}})
+    assert "train_fraction" in decide(edited, authors).reason
+
+
+def import_weights(plan: Plan, weights: Path) -> None:
+    reruns = Reruns(plan)
+    for name in reruns.imported_weights(reruns.jobs.name(weights)):
+        source = name.removeprefix(IMPORTED).removesuffix(".safetensors")
+        assert main(reruns.import_arguments(source, plan.layout.root / name, "")) == 0
