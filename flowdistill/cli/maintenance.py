@@ -1,7 +1,6 @@
 """Download and check datasets, and maintain the output root."""
 
 import json
-import shutil
 from collections import Counter
 from contextlib import nullcontext
 from dataclasses import asdict
@@ -13,9 +12,10 @@ from typer import Argument, Option
 from flowdistill.cli import common
 from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.utils import cpu
-from pipeline_lib.utils.errors import UserError, first_few, nearest
+from pipeline_lib.utils.errors import UserError, counted, first_few, nearest
 
 if TYPE_CHECKING:
+    from pipeline_lib.orchestration.garbage import Inventory, UnusedResult, Version
     from pipeline_lib.orchestration.plan import Plan
 
 data = common.App(name="data", help="Download a dataset, or check which of its videos are usable.")
@@ -132,19 +132,20 @@ def schema(
 def gc(
     run: Annotated[Path | None, Argument(help="A folder of `distill`, or of `fit`, whose model is kept.")] = None,
     keep: Annotated[
-        list[Path] | None, Option(help="Also keep the results of this config file. Can be repeated.")
+        list[Path] | None, Option(help="Also keep the shards that this config file needs. Can be repeated.")
     ] = None,
     intermediates: Annotated[
-        bool, Option("--intermediates", help="Select extracted frames and optical flow instead of unused results.")
+        bool, Option("--intermediates", help="Select all frames and optical flow, instead of only unused shards.")
     ] = False,
     yes: Annotated[bool, Option("--yes", help="Delete the listed files.")] = False,
     *,
     config: common.ConfigOptions,
 ) -> None:
-    """Free disk space by removing results that are no longer needed.
+    """Free disk space by deleting unused frames, optical flow, proposals and cached features.
 
     Without --yes, the files are only listed. Anything that an active run uses is kept, and so is anything that might
-    not be made again. Files that a link leads to outside the output folder are never deleted.
+    not be made again. Models, checkpoints, predictions and reports are never deleted. The unused ones are listed, so
+    that you can remove them yourself.
     """
     from flowdistill.runs.distill_folder import FILE_NAME
 
@@ -165,57 +166,102 @@ def _collect_run_garbage(run: Path, yes: bool) -> None:
 
     spec = open_run(run)
     with locked(spec.run):
-        _remove(dict.fromkeys(_inside(spec.run, unused_files(spec)), spec.layout.feature_store()), yes)
+        store = spec.layout.feature_store()
+        _remove(store, dict.fromkeys(_inside(spec.run, unused_files(spec)), store), yes)
 
 
 def _collect_garbage(
     plan: "Plan", has_own_config: bool, keep: list[Path] | None, intermediates: bool, yes: bool
 ) -> None:
-    from pipeline_lib.artifacts import ledger
-    from pipeline_lib.artifacts.locks import artifact_lock
-    from pipeline_lib.orchestration.guard import Guard, describe_kept
+    from pipeline_lib.orchestration.garbage import Inventory
     from pipeline_lib.orchestration.plan import load_plan
-    from pipeline_lib.orchestration.reruns import Reruns, unreferenced
-    from pipeline_lib.orchestration.runtime.invocations import paths_in_use
 
     common.reject_options("--intermediates", keep=intermediates and keep)
     root = plan.layout.root
     if not (root / ".jobs").is_dir() and not (root / "manifests").is_dir():
         raise UserError(f"{root} holds no results of the workflow. Run this where you ran Snakemake, with its config.")
 
+    other_plans = [load_plan(plan.base.parent, [path], {"output": str(root)}) for path in keep or ()]
+    inventory = Inventory([plan, *other_plans])
+    if inventory.unknown_files:
+        count = counted(len(inventory.unknown_files), "file")
+        lines = first_few(inventory.unknown_files, 8, "\n  ")
+        print(f"Keeping {count} that the workflow has no record of, or cannot read:\n  {lines}\n")
     if intermediates:
-        paths = sorted(path for folder in ("frames", "motion") for path in root.glob(f"{folder}/*"))
-    else:
-        plans = [plan, *(load_plan(plan.base.parent, [path], {"output": str(root)}) for path in keep or ())]
-        paths = list(unreferenced(plan.layout, [Reruns(plan) for plan in plans]))
-        unknown = [path for path in paths if ledger.VERSIONS not in path.parts]
-        if unknown and not has_own_config:
-            # One forgotten option must not delete everything that the user's own config file describes.
-            paths = [path for path in paths if path not in unknown]
-            print(
-                f"Keeping {len(unknown)} results that config.yaml does not define, such as {unknown[0]}. To include "
-                "them, name your configuration with --configfile (config.yaml, if you have no other)."
-            )
+        _remove_shards(plan, inventory, inventory.intermediates(), yes)
+        return
 
-    paths = _inside(root, paths)
-    irreplaceable = Guard(plan, paths).kept()
+    shards = inventory.unused_shards()
+    results = inventory.unused_results()
+    undefined = [shard.path for shard in shards if not inventory.is_defined(shard.artifact)]
+    undefined += [result.path for result in results if not result.is_defined]
+    if undefined and not has_own_config:
+        # One forgotten option must not give up everything that the user's own config file describes.
+        shards = [shard for shard in shards if inventory.is_defined(shard.artifact)]
+        results = [result for result in results if result.is_defined]
+        print(
+            f"Keeping {counted(len(undefined), 'result')} that config.yaml does not define, such as {undefined[0]}. To "
+            "include them, name your configuration with --configfile (config.yaml, if you have no other).\n"
+        )
+
+    _print_results(
+        "These results are set aside only because of `use_released`, and come back if you change it:",
+        [result for result in results if result.is_switched_off],
+    )
+    _print_results(
+        "These results are not used. `gc` never deletes them, so use `rm -r` if you no longer want them:",
+        [result for result in results if not result.is_switched_off],
+    )
+    _remove_shards(plan, inventory, shards, yes)
+
+
+def _print_results(title: str, results: "list[UnusedResult]") -> None:
+    from pipeline_lib.artifacts.job_status import format_duration
+    from pipeline_lib.utils.text import text_table
+
+    rows = []
+    for result in results:
+        size = sum(path.lstat().st_size for path in (result.path, *result.path.rglob("*")) if path.is_file())
+        duration = "" if result.training_seconds is None else format_duration(result.training_seconds)
+        rows.append([str(result.path), f"{size / 1e6:,.1f} MB", duration, result.reason])
+    if rows:
+        table = text_table(("result", "size", "training time", "why"), rows, left=(0, 3))
+        print(f"{title}\n{table}\n")
+
+
+def _remove_shards(plan: "Plan", inventory: "Inventory", shards: "list[Version]", yes: bool) -> None:
+    """Remove the temporary files and those of ``shards`` that can be made again, unless a run is using them."""
+    from pipeline_lib.artifacts.ledger import VERSIONS
+    from pipeline_lib.artifacts.locks import artifact_lock
+    from pipeline_lib.orchestration.garbage import files_to_delete
+    from pipeline_lib.orchestration.guard import Guard, describe_kept
+    from pipeline_lib.orchestration.runtime.invocations import artifacts_in_use
+
+    layout = plan.layout
+    selected = set(_inside(layout.root, [*(shard.path for shard in shards), *inventory.temporary_files]))
+    shards = [shard for shard in shards if shard.path in selected]
+    irreplaceable = Guard(plan, [shard.path for shard in shards]).kept()
     if irreplaceable:
         print(describe_kept(irreplaceable, "--set"))
-    paths = [path for path in paths if path not in irreplaceable]
-
-    labels = {}
-    for path in paths:
-        # One line for all shards of a folder.
-        shard = next((parent for parent in path.parents if parent.name == ledger.VERSIONS), None)
-        labels[path] = shard if shard and not path.is_relative_to(root / "experiments") else path
+    shards = [shard for shard in shards if shard.path not in irreplaceable]
 
     # The lock keeps a run from starting between the check and the removal.
-    with artifact_lock(plan.layout.active_invocations()) if yes else nullcontext():
-        in_use = paths_in_use(plan.layout, paths)
+    with artifact_lock(layout.active_invocations()) if yes else nullcontext():
+        in_use = artifacts_in_use(layout, [*(shard.artifact for shard in shards), *inventory.temporary_files.values()])
         for user in dict.fromkeys(in_use.values()):
-            kept = first_few(str(path) for path in in_use if in_use[path] == user)
-            print(f"Keeping files that an active run is using: {kept}.\n{user}")
-        _remove({path: label for path, label in labels.items() if path not in in_use}, yes)
+            folders = dict.fromkeys(artifact.parent for artifact in in_use if in_use[artifact] == user)
+            print(f"Keeping files that an active run is using: {first_few(folders)}.\n{user}")
+
+        labels = {}
+        for shard in shards:
+            if shard.artifact not in in_use:
+                # All shards of a folder share one line.
+                label = shard.artifact.with_name(VERSIONS) if shard.name else shard.artifact.parent
+                labels |= dict.fromkeys(files_to_delete(shard), label)
+        for path, artifact in inventory.temporary_files.items():
+            if path in selected and artifact not in in_use:
+                labels[path] = path
+        _remove(layout.root, labels, yes)
 
 
 def _inside(root: Path, paths: list[Path]) -> list[Path]:
@@ -227,20 +273,22 @@ def _inside(root: Path, paths: list[Path]) -> list[Path]:
     return [path for path in paths if is_inside[path]]
 
 
-def _remove(paths: dict[Path, Path], yes: bool) -> None:
-    """Print the disk usage of ``paths``, grouped by the label that each maps to, and delete them if ``yes`` is set."""
+def _remove(root: Path, files: dict[Path, Path], yes: bool) -> None:
+    """Print the disk usage of ``files``, grouped by the label that each maps to, and delete them if ``yes`` is set.
+
+    Folders below ``root`` are removed once they are empty.
+    """
+    from pipeline_lib.artifacts.ledger import remove_if_empty
+
     sizes: Counter[Path] = Counter()
-    for path, label in paths.items():
-        # Removing a link frees no space, since the file that it leads to stays.
-        sizes[label] += sum(file.lstat().st_size for file in (path, *path.rglob("*")) if file.is_file())
+    for path, label in files.items():
+        sizes[label] += path.lstat().st_size
     for label, size in sizes.items():
         print(f"{size / 1e6:12,.1f} MB  {label}")
 
-    if yes:
-        for path in paths:
-            if path.is_dir() and not path.is_symlink():
-                shutil.rmtree(path)
-            else:
-                path.unlink()
+    for path in files if yes else ():
+        path.unlink()
+        for folder in path.relative_to(root).parents[:-1]:
+            remove_if_empty(root / folder)
     outcome = "removed" if yes else "can be removed with --yes"
-    print(f"{sizes.total() / 1e6:12,.1f} MB  {outcome}" if paths else "Nothing to remove.")
+    print(f"{sizes.total() / 1e6:12,.1f} MB  {outcome}" if files else "Nothing to remove.")

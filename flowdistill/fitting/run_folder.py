@@ -4,6 +4,7 @@ A run holds its options, one model with its evaluation, and a cache that is safe
 """
 
 import os
+import re
 import shutil
 import tempfile
 from collections.abc import Iterator
@@ -35,7 +36,7 @@ from pipeline_lib.artifacts.layout import MANIFEST
 from pipeline_lib.artifacts.locks import LockHeldError, artifact_lock
 from pipeline_lib.artifacts.provenance import distribution_versions, make_record
 from pipeline_lib.artifacts.tables import read_table
-from pipeline_lib.utils.errors import UserError
+from pipeline_lib.utils.errors import PARTIAL_NAME, UserError
 from pipeline_lib.utils.paths import stored_path
 from pipeline_lib.utils.platforms import check_not_in_use, check_path_length, relative_path, shell_command
 
@@ -46,6 +47,9 @@ EXCLUDE_FROM_FINGERPRINT = True
 
 STAGE = "fuse"
 """The name of the training in ``stages.lock`` and in the provenance of a model."""
+
+# The features of a recording span additional files, named KEY-0, KEY-1 and so on.
+_FEATURE_FILE = re.compile(r"(?P<key>[0-9a-f]{32})(-[0-9]+)?\.npz")
 
 
 class RunFolder(NamedTuple):
@@ -233,13 +237,17 @@ def open_run(folder: str | Path) -> FitSpec:
 
 
 def unused_files(spec: FitSpec) -> list[Path]:
-    """List the cached features that the latest fit does not need."""
+    """List the cached features that the latest fit does not need, and the temporary files among them."""
     if not spec.encoders:
         raise UserError(f"Cannot determine which cached features {spec.run} needs. Run `flowdistill fit` on it first.")
     keys: set[str] = set()
     for encoder in spec.encoders.values():
         keys.update(FeatureRequest(footage=footage, encoder=encoder).key for footage in spec.footage.values())
 
-    # The features of a recording span additional files, named KEY-0, KEY-1 and so on.
-    stored = spec.layout.feature_store().glob("[0-9a-f][0-9a-f]/*")
-    return sorted(path for path in stored if path.stem.partition("-")[0] not in keys)
+    unused = []
+    for path in sorted(spec.layout.feature_store().glob("[0-9a-f][0-9a-f]/*")):
+        match = _FEATURE_FILE.fullmatch(path.name)
+        is_temporary = PARTIAL_NAME.fullmatch(path.name) is not None
+        if path.is_file() and (is_temporary or (match and match["key"] not in keys)):
+            unused.append(path)
+    return unused

@@ -96,6 +96,10 @@ def _line(before: bytes, text: bytes) -> bytes:
     return hashlib.sha256(before + text).hexdigest()[:16].encode() + b" " + text + b"\n"
 
 
+JOURNAL_FILES = ("digest", "journal", "blob", "tables", "ordered")
+"""The names of the files in the ``part_folder`` of a shard."""
+
+
 def part_folder(final: Path) -> Path:
     """Return the folder for an artifact's partial results."""
     return final.parent / f".{final.name}.part"

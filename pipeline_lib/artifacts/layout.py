@@ -60,6 +60,7 @@ _DEPTHS = {
     "report": {1},
 }
 TOP_FOLDERS = tuple(_DEPTHS)
+SHARD_FOLDERS = ("frames", "motion", "proposals")
 
 # Where a job writes several files, this one stores the provenance. It is at the minimum depth for its top folder.
 _PROVENANCE_FILES = {

@@ -287,6 +287,11 @@ def version_folder(artifact: Path, digest: str) -> Path:
     return artifact.parent / VERSIONS / artifact.name / digest[:16]
 
 
+def stored_folders(artifact: Path) -> list[Path]:
+    """List the folders of all superseded versions."""
+    return sorted((artifact.parent / VERSIONS / artifact.name).glob("*"))
+
+
 def current_digest(artifact: Path) -> str | None:
     """Return the provenance digest of the current version, or None if it is missing or corrupt."""
     return (read_record(artifact) or {}).get("digest")
@@ -307,7 +312,7 @@ def _store(artifact: Path, folder: Path) -> None:
 
 
 def remove_if_empty(folder: Path) -> None:
-    """Remove the folder of a version, unless the user has left other files in it."""
+    """Remove a folder, unless there are still files in it, such as the user's notes."""
     with suppress(OSError):
         folder.rmdir()
 

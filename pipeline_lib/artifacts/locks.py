@@ -88,6 +88,11 @@ class LockHeldError(UserError):
         self.holder = holder
 
 
+def lock_path(artifact: Path) -> Path:
+    """Return the file that ``artifact_lock`` locks."""
+    return artifact.parent / f".{artifact.name}.lock"
+
+
 @contextmanager
 def artifact_lock(artifact: Path, wait_seconds: float = 600.0) -> Iterator[None]:
     """Hold an artifact's exclusive lock, ``.{name}.lock`` in the same folder.
@@ -101,7 +106,7 @@ def artifact_lock(artifact: Path, wait_seconds: float = 600.0) -> Iterator[None]
     Raises:
         LockHeldError: If another process still holds the lock after ``wait_seconds``.
     """
-    path = artifact.parent / f".{artifact.name}.lock"
+    path = lock_path(artifact)
     path.parent.mkdir(parents=True, exist_ok=True)
     file, may_proceed = _open_lock(path)
 

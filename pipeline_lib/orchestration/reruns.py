@@ -5,7 +5,7 @@ import datetime
 import json
 import os
 import secrets
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass, replace
 from functools import cache, cached_property
 from pathlib import Path
@@ -16,14 +16,14 @@ from pipeline_lib.artifacts.checkpoint_files import read_provenance
 from pipeline_lib.artifacts.checksums import digest
 from pipeline_lib.artifacts.code_choices import code_in_key
 from pipeline_lib.artifacts.fingerprint import code_identity
-from pipeline_lib.artifacts.layout import SCORES, SUMMARY, SYNTHETIC, WEIGHTS, Layout
+from pipeline_lib.artifacts.layout import SUMMARY, Layout
 from pipeline_lib.artifacts.ledger import Job, State, describe, read_state
 from pipeline_lib.artifacts.manifest_summary import find_manifest
 from pipeline_lib.artifacts.provenance import Record, read_record, require_record
 from pipeline_lib.config.experiments import IMPORTED
 from pipeline_lib.config.relative_paths import convert_paths
 from pipeline_lib.orchestration.changes import MAX_CHANGES, describe_changes, differences
-from pipeline_lib.orchestration.jobs import THREADS, Jobs, UnknownArtifactError
+from pipeline_lib.orchestration.jobs import THREADS, Jobs
 from pipeline_lib.orchestration.plan import Plan
 from pipeline_lib.orchestration.released import describe_switch, earlier_setting
 from pipeline_lib.orchestration.runtime.flags import Flags
@@ -608,48 +608,3 @@ class Reruns:
         self.flags = Flags()
         self._decisions.clear()
         return self.pending(self.requested)
-
-
-# Folders that belong to one job or to one set of shards, and an artifact in each.
-_RESULT_FOLDERS = {
-    "media/*": SYNTHETIC,
-    "manifests/*": SUMMARY,
-    "experiments/*/*": WEIGHTS,
-    "evaluations/*/*/*": SCORES,
-} | dict.fromkeys(("frames/*/*", "motion/*/*/*", "proposals/*/*/*"), "000.h5")
-
-
-def unreferenced(layout: Layout, plans: Sequence[Reruns]) -> Iterator[Path]:
-    """Yield the result folders and stored versions that none of the given plans needs."""
-    for pattern, file in _RESULT_FOLDERS.items():
-        for folder in sorted(filter(Path.is_dir, layout.root.glob(pattern))):
-            artifacts = [*folder.glob("[0-9]*.h5"), *folder.glob("[0-9]*.parquet")] or [folder / file]
-            unused = [path for path in artifacts if all(_versions_in_use(reruns, path) == set() for reruns in plans)]
-            if unused == artifacts:
-                yield folder
-                continue
-            for shard in sorted(unused):
-                if _is_left_over(layout, shard):
-                    yield from filter(Path.exists, ledger.files_of(shard))
-            for version in sorted(folder.glob(f"{ledger.VERSIONS}/*/*")):
-                # Unfinished work is stored under the name of its folder: `checkpoints`, or `.NAME.part`.
-                name = version.parent.name.removeprefix(".").removesuffix(".part").replace("checkpoints", WEIGHTS)
-                in_use = [_versions_in_use(reruns, folder / name) for reruns in plans]
-                if all(versions is not None and version.name not in versions for versions in in_use):
-                    yield version
-
-
-def _is_left_over(layout: Layout, shard: Path) -> bool:
-    """Return whether a shard is from a time when its dataset's manifest had more shards than it has now."""
-    dataset = shard.relative_to(layout.root).parts[1]
-    number = shard.name.partition(".")[0]
-    return layout.summary(dataset).is_file() and not layout.shard_list(dataset, number).is_file()
-
-
-def _versions_in_use(reruns: Reruns, artifact: Path) -> set[str] | None:
-    """Return the versions of an artifact that a plan needs, or None if this depends on jobs that have not run."""
-    try:
-        result = reruns.decide(reruns.jobs.name(artifact)).result
-    except UserError as error:
-        return set() if isinstance(error, UnknownArtifactError) else None
-    return None if result is None else {ledger.version_folder(artifact, result["digest"]).name, ledger.FORCED}

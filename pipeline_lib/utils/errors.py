@@ -33,7 +33,7 @@ _NUMBER = re.compile(r"(?:\berrno = |\bos error |\[Errno )(\d+)")
 # the first line is searched, because a data loader's traceback below it can use the same words for pinned host memory.
 _FULL_GPU = re.compile(r"\A.*((CUDA|HIP).* out of memory|CUBLAS_STATUS_ALLOC_FAILED)|Cuda failure (2 )?'out of memory'")
 # Matches the temporary file names that artifacts.atomic uses.
-_PARTIAL = re.compile(r"\.([^/\\]+)\.[0-9a-f]{8}\.partial$")
+PARTIAL_NAME = re.compile(r"\.([^/\\]+)\.[0-9a-f]{8}\.partial$")
 
 
 class UserError(Exception):
@@ -116,7 +116,7 @@ def file_of(error: BaseException) -> str:
     filename = getattr(error, "filename", None)
     if not isinstance(filename, str | bytes | os.PathLike):
         return ""
-    return _PARTIAL.sub(r"\1", os.fsdecode(filename))
+    return PARTIAL_NAME.sub(r"\1", os.fsdecode(filename))
 
 
 def machine_fault(error: BaseException) -> str | None:

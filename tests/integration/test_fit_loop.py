@@ -240,7 +240,12 @@ def test_a_refit_warns_of_a_stale_export_and_gc_keeps_the_model(
     assert set(FitResult.load("run").predictions["label"]) == {"FALL", "RISE"}
     assert first.predict(videos[0]).topk(1)[0][0] == "fall"
 
+    features = next(Path("run/cache/features").glob("*/*.npz"))
+    unused, foreign = features.with_stem("0" * 32), features.with_name("my_features.npz")
+    for path in (unused, foreign):
+        shutil.copy(features, path)
     assert main(["gc", "run", "--yes"]) == 0
+    assert foreign.exists() and not unused.exists()
     assert len(RunFeatures("run")["motion.plain"]) == 8
 
 

@@ -164,32 +164,30 @@ def test_a_parameter_reruns_what_depends_on_it_and_reverting_it_computes_nothing
     assert project.succeed("demo").jobs == {"restore": 2, "demo": 1}
     assert {path: (project.folder / path).read_bytes() for path in original} == original
 
-    # The results of the other setting are kept until `gc` removes them.
-    stored = list(project.output.glob("experiments/d3d_demo/1-0/.versions/*/*/weights.safetensors"))
-    assert len(stored) == 1
+    # `gc` lists the model of the other setting, unless another configuration needs it.
+    (stored,) = project.output.glob("experiments/d3d_demo/1-0/.versions/*/*/weights.safetensors")
     (project.folder / "other.yaml").write_text(
         (project.folder / "small.yaml")
         .read_text()
         .replace("  d3d_demo: {", "  d3d_demo: {objective: {distill_weight: 50.0}, ")
     )
-    command(project, "gc", "--configfile", "small.yaml", "--keep", "other.yaml", "--yes")
-    assert str(stored[0].parent.relative_to(project.folder)) in command(project, "gc", "--configfile", "small.yaml")
-    assert stored[0].exists()
-    command(project, "gc", "--configfile", "small.yaml", "--yes")
-    assert not list(project.output.rglob(".versions/*/*"))
+    name = str(stored.parent.relative_to(project.folder))
+    assert name not in command(project, "gc", "--configfile", "small.yaml", "--keep", "other.yaml", "--yes")
+    listing = command(project, "gc", "--configfile", "small.yaml", "--yes")
+    assert name in listing and "no record" not in listing and stored.exists()
     assert not project.plan("demo").jobs
 
 
-def test_gc_removes_an_experiment_that_the_configuration_no_longer_has(project: Project) -> None:
+def test_gc_lists_an_experiment_that_the_configuration_no_longer_has(project: Project) -> None:
     project.edit("small.yaml", "  d3d_demo: {", "  d3d_demo: {seeds: [5], ")
     project.edit("small.yaml", ", seeds: [0]}", "}")
-    before = set(project.output.glob("[ef]*/*/*"))
+    before = set(project.output.glob("[ef]*/**/*"))
     append(project, "config.yaml", "\nexperiments: {d3d_demo: {seeds: [5]}}\n")
-    command(project, "gc", "--yes")
-    assert (project.folder / STUDENT).exists(), "a forgotten --configfile must not cost results"
-    command(project, "gc", "--configfile", "small.yaml", "--yes")
-    removed = {str(path.relative_to(project.output)) for path in before if not list(path.rglob("*.*"))}
-    assert removed == {"experiments/d3d_demo/1-0", "evaluations/d3d_demo/1-0"}
+    assert " MB " not in command(project, "gc", "--yes"), "a forgotten --configfile must not cost results"
+    listing = command(project, "gc", "--configfile", "small.yaml", "--yes")
+    listed = {line.split()[0] for line in listing.splitlines() if line.startswith("output/")}
+    assert listed == {"output/experiments/d3d_demo/1-0", "output/evaluations/d3d_demo/1-0/two_clips"}
+    assert set(project.output.glob("[ef]*/**/*")) == before
 
 
 @pytest.mark.slow

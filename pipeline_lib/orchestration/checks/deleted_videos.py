@@ -16,11 +16,12 @@ from pipeline_lib.artifacts.manifest_summary import find_manifest
 from pipeline_lib.config.data import DatasetConfig
 from pipeline_lib.config.motions import METHODS
 from pipeline_lib.datasets.matching import video_sizes
-from pipeline_lib.orchestration.guard import is_intact, readable_status, videos_by_id
+from pipeline_lib.orchestration.guard import videos_by_id
 from pipeline_lib.orchestration.reruns import Reruns
 from pipeline_lib.utils.errors import UserError, counted, first_few
 from pipeline_lib.utils.suggestions import suggest
 from pipeline_lib.video.content import read_shard_list
+from pipeline_lib.video.integrity import VideoState, readable_status, video_state
 
 # Deleting a file along with its row, or from a class folder, is the way to remove a video. A few are taken as intended.
 _INTENDED_DELETIONS = 2
@@ -154,7 +155,7 @@ def unreadable_shards(reruns: Reruns, pending: Sequence[str]) -> str:
         shard_list = reruns.layout.shard_list(dataset, Path(name).stem)
         listed_at = shard_list.stat().st_mtime
         for video in read_shard_list(shard_list):
-            if not is_intact(video, listed_at):
+            if video_state(video, listed_at) != VideoState.INTACT:
                 missing_videos[name] = video["path"]
                 break
 

@@ -24,7 +24,7 @@ import psutil
 from pipeline_lib.artifacts.atomic import write_json
 from pipeline_lib.artifacts.checksums import digest
 from pipeline_lib.artifacts.layout import WEIGHTS, Layout
-from pipeline_lib.artifacts.locks import LockHeldError, artifact_lock
+from pipeline_lib.artifacts.locks import LockHeldError, artifact_lock, lock_path
 from pipeline_lib.config.experiments import IMPORTED
 from pipeline_lib.orchestration.changes import describe_changes
 from pipeline_lib.orchestration.reruns import Reruns, new_invocation_id
@@ -255,24 +255,23 @@ def registered_command(layout: Layout, reads: Iterable[Path], output: Path) -> I
         yield
 
 
-def paths_in_use(layout: Layout, paths: Iterable[Path]) -> dict[Path, str]:
-    """Find the result folders and stored versions among ``paths`` that are in use, and describe what is using each."""
+def artifacts_in_use(layout: Layout, artifacts: Iterable[Path]) -> dict[Path, str]:
+    """Find the artifacts that are being written, or whose folder an invocation uses, and describe who uses each."""
     users: dict[Path, str] = {}
     for invocation in active_invocations(layout):
         users |= dict.fromkeys(((layout.root / name).parent for name in invocation.record.uses), invocation.describe())
 
     in_use = {}
-    for path in paths:
-        for folder, user in users.items():
-            if folder.is_relative_to(path) or path.is_relative_to(folder):
-                in_use[path] = user
+    for artifact in artifacts:
+        if artifact.parent in users:
+            in_use[artifact] = users[artifact.parent]
         # A workflow that imports this one as a module has no record, but its running jobs hold their locks.
-        for lock in () if path in in_use else path.rglob(".*.lock"):
+        elif lock_path(artifact).is_file():
             try:
-                with artifact_lock(lock.with_name(lock.stem.removeprefix(".")), wait_seconds=0):
+                with artifact_lock(artifact, wait_seconds=0):
                     pass
             except LockHeldError as error:
-                in_use[path] = f"It is being written by {error.holder}."
+                in_use[artifact] = f"It is being written by {error.holder}."
     return in_use
 
 

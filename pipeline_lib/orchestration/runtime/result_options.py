@@ -189,8 +189,8 @@ def check_up_to_date(reruns: Reruns) -> None:
 def delete_results(reruns: Reruns, log: Callable[[str], None]) -> None:
     """Delete the requested results and all that they depend on, or with ``--delete-temp-output`` only frames and flow.
 
-    Checkpoints, superseded versions and results that might not be made again are kept, and so is anything in a folder
-    that is linked from elsewhere.
+    Checkpoints, superseded versions, and shards and manifests that might not be made again are kept, and so is anything
+    in a folder that is linked from elsewhere.
 
     Raises:
         UserError: If an active run uses one of the results. Nothing is deleted then.

@@ -10,10 +10,12 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
+from ledger_entries import update
+from tiny_lab import Lab
 
 from flowdistill.__main__ import main
 from pipeline_lib.artifacts.layout import Layout
-from pipeline_lib.artifacts.ledger import set_aside, version_folder
+from pipeline_lib.artifacts.ledger import set_aside
 from pipeline_lib.orchestration.plan import load_plan
 from pipeline_lib.orchestration.reruns import Reruns
 from pipeline_lib.orchestration.runtime.flags import Flags
@@ -77,17 +79,19 @@ def test_a_run_is_active_while_its_process_job_or_heartbeat_is_alive(tmp_path: P
     assert not active_invocations(layout)
 
 
-def test_gc_keeps_what_an_active_run_uses(planned: Planner, repository: Path, tmp_path: Path) -> None:
-    used = [tmp_path / "experiments/renamed/1-0/checkpoints", tmp_path / "frames/synthetic/short64_native"]
-    unused = [tmp_path / "experiments/abandoned/1-0", tmp_path / "frames/shapes/short48_native"]
-    for folder in used + unused:
-        folder.mkdir(parents=True)
-    (tmp_path / "my.yaml").write_text(f"output: {tmp_path}")
+def test_gc_keeps_what_an_active_run_uses(repository: Path, tmp_path: Path) -> None:
+    lab = Lab(repository, tmp_path)
+    plan = lab.plan()
+    used, unused = (plan.layout.frames("mine", name, "000") for name in ("short64_native", "short48_native"))
+    update(plan, used, unused)
+    (tmp_path / "my.yaml").write_text(json.dumps(lab.changes()))
     command = ["gc", "--project", str(repository), "--configfile", str(tmp_path / "my.yaml"), "--yes"]
 
-    with registered(Layout(tmp_path), planned("renamed", "experiments.renamed={extends: baseline_demo}")):
-        assert main(command) == main([*command, "--intermediates"]) == 0
-    assert all(map(Path.exists, used)) and not any(map(Path.exists, unused))
+    reruns = Reruns(plan)
+    reruns.request([plan.replicate("teacher_demo").weights])
+    with registered(plan.layout, workflow_record(reruns)):
+        assert main([*command, "--intermediates"]) == 0
+    assert used.exists() and not unused.exists()
 
 
 def test_a_command_may_read_what_an_active_run_has_finished(tmp_path: Path) -> None:
@@ -160,23 +164,23 @@ def test_a_run_that_was_confirmed_dead_stays_dead_when_slurm_is_unreachable(tmp_
         assert bool(active_invocations(layout)) == is_active
 
 
-@pytest.mark.parametrize("link", ["frames", "frames/synthetic", "frames/synthetic/short64_native"])
+@pytest.mark.parametrize("link", ["frames", "frames/mine", "frames/mine/short64_native"])
 def test_symlinks_to_another_output_folder_are_not_followed_when_deleting(
     link: str, repository: Path, tmp_path: Path
 ) -> None:
-    owner, mine = tmp_path / "owner", tmp_path / "mine"
-    shard = Path("frames/synthetic/short64_native/000.h5")
-    files = [owner / shard, version_folder(owner / shard, "old") / shard.name, owner / "frames/other/format/000.h5"]
-    for file in files:
-        file.parent.mkdir(parents=True)
-        file.touch()
-    (mine / ".jobs").mkdir(parents=True)
-    (mine / link).parent.mkdir(parents=True, exist_ok=True)
+    lab = Lab(repository, tmp_path)
+    owner, mine = tmp_path / "owner", tmp_path / "output"
+    shard = Path("frames/mine/short64_native/000.h5")
+    update(lab.plan({"frame_formats": {"short64_native": {"jpeg_quality": 50}}}), mine / shard)
+    update(lab.plan(), mine / shard)
+    (owner / link).parent.mkdir(parents=True)
+    (mine / link).rename(owner / link)
     (mine / link).symlink_to(owner / link)
-    (tmp_path / "my.yaml").write_text(f"output: {mine}")
+    files = set(owner.rglob("*"))
+    (tmp_path / "my.yaml").write_text(json.dumps(lab.changes()))
 
     with pytest.raises(UserError, match="shared_store"):
         set_aside(mine / shard)
     command = ["gc", "--project", str(repository), "--configfile", str(tmp_path / "my.yaml"), "--yes"]
     assert main(command) == main([*command, "--intermediates"]) == 0
-    assert {path for path in owner.rglob("*") if path.is_file()} == set(files)
+    assert set(owner.rglob("*")) == files

@@ -12,8 +12,8 @@ from ledger_entries import decide, update
 from tiny_lab import Lab
 
 from pipeline_lib.orchestration.estimate import dataset_size
+from pipeline_lib.orchestration.garbage import Inventory
 from pipeline_lib.orchestration.plan import Plan, load_plan
-from pipeline_lib.orchestration.reruns import Reruns, unreferenced
 from pipeline_lib.orchestration.runtime.snapshot import load_snapshot_plan, take_snapshot
 from pipeline_lib.orchestration.sharding import shards_for
 
@@ -157,10 +157,10 @@ def test_only_shards_that_the_manifest_no_longer_has_are_garbage(repository: Pat
     many, few = (lab.plan({"datasets": {"mine": {"num_shards": number}}}) for number in (3, 2))
     frames = many.replicate("teacher_demo").training_shards[:3]
     update(many, *frames)
-    assert not list(unreferenced(few.layout, [Reruns(few)]))
+    assert not Inventory([few]).unused_shards()
 
     update(few, *frames[:2])
-    garbage = set(unreferenced(few.layout, [Reruns(few)]))
+    garbage = {shard.path for shard in Inventory([few]).unused_shards()}
     assert garbage & set(frames) == {frames[2]}
 
 
