@@ -55,6 +55,8 @@ LINEAGE = "lineage"
 A training depends on the lineage of its shards and on the manifest's entries for its own videos, and not on the content
 of the shards. That content also changes with the validation videos, and with the rounding of another GPU or ffmpeg.
 """
+NEW_COPIES = "new_copies"
+"""The entry in a frame shard's provenance with the digests of the videos that differed from those in its manifest."""
 
 
 class Input(NamedTuple):
@@ -143,10 +145,16 @@ class State:
     def as_successor(self, key: str, result: dict[str, Any]) -> dict[str, Any]:
         """Return the entry for a new shard, with the digests that it takes over from the earlier ones."""
         previous = self.results.get(key)
-        if previous is not None:
+        if previous is None:
+            lineage = self.lineage(result["settings"]) or result["settings"]
+        elif previous["counts"] != result["counts"]:
+            return result
+        elif previous.get(NEW_COPIES) != result.get(NEW_COPIES):
+            # Finished trainings remain valid, but the flow and the evaluations have to follow the new frames.
+            lineage = previous["parts"][LINEAGE]
+        else:
             # A recomputed shard can differ by rounding on a different GPU or ffmpeg, which must not rerun its readers.
-            return result | {"parts": previous["parts"]} if previous["counts"] == result["counts"] else result
-        lineage = self.lineage(result["settings"]) or result["settings"]
+            return result | {"parts": previous["parts"]}
         return result | {"parts": result["parts"] | {LINEAGE: lineage}}
 
 
@@ -180,7 +188,8 @@ def recover_state(artifact: Path) -> State:
 
 def _result(key: str, content: str, record: Record, files: Iterable[str]) -> dict[str, Any]:
     parts = {CONTENT: content, EVERYTHING: digest([key, content])}
-    return {"digest": record["digest"], "parts": parts, "files": list(files), "counts": record.get("counts")}
+    result = {"digest": record["digest"], "parts": parts, "files": list(files), "counts": record.get("counts")}
+    return result | {NEW_COPIES: record[NEW_COPIES]} if NEW_COPIES in record else result
 
 
 def _versions(artifact: Path) -> list[Path]:

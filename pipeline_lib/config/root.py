@@ -147,7 +147,10 @@ class Config(Section):
     """
 
     allow_data_loss: bool = False
-    """Delete or replace results even if they might not be made again. Pass it to one command; do not store it."""
+    """Accept that videos are lost or changed, or delete shards that might not be made again.
+
+    Pass it to one command; do not store it.
+    """
 
     def as_trial(self) -> Self:
         """Return a copy with few videos and steps, for ``trial``. Models, frame formats and protocols are unchanged."""

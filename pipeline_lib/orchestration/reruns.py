@@ -27,7 +27,9 @@ from pipeline_lib.orchestration.jobs import THREADS, Jobs
 from pipeline_lib.orchestration.plan import Plan
 from pipeline_lib.orchestration.released import describe_switch, earlier_setting
 from pipeline_lib.orchestration.runtime.flags import Flags
+from pipeline_lib.stages.extract_frames import accepts_new_copies
 from pipeline_lib.utils.errors import UserError, first_few
+from pipeline_lib.video.integrity import changed_videos
 
 RESTORED = "restored from an earlier run, not recomputed"
 """The reason of a decision to restore a result, unless there is a more specific one."""
@@ -204,6 +206,8 @@ class Reruns:
             job = self.job(name)
             is_kept = job.stage == "manifest" and self.plan.dataset(Path(name).parent.name).keep_manifest
             decision = self._keep_manifest(job) if is_kept else self._prefer_shared(job, self._decide(job))
+            if self._reads_new_copies(job, decision):
+                decision = replace(decision, result=None)
             if self.is_forced(name):
                 # The result of a forced job is unknown, so the downstream jobs are scheduled too.
                 decision = replace(decision, action="run", result=None, reason="forced")
@@ -221,6 +225,15 @@ class Reruns:
                 decision = replace(decision, reason=switch or decision.reason)
             self._decisions[name] = decision
         return self._decisions[name]
+
+    def _reads_new_copies(self, job: Job, decision: Decision) -> bool:
+        """Return whether a lost shard would be extracted from changed videos, so that its content is not known yet."""
+        is_lost = decision.action in ("run", "lazy") and decision.result is not None and not decision.is_shared
+        if job.stage != "extract_frames" or not is_lost:
+            return False
+        wildcards = self.jobs.wildcards(job.name)
+        shard_list = self.layout.shard_list(wildcards["dataset"], wildcards["shard"])
+        return accepts_new_copies(self.plan.configuration, wildcards["dataset"]) and bool(changed_videos(shard_list))
 
     def _describe_switch(self, name: str, record: Record | None) -> str:
         return describe_switch(self.jobs.replicate(self.jobs.wildcards(name)), record or {})

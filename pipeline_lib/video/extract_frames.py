@@ -11,6 +11,7 @@ from typing import Any
 
 import simplejpeg
 
+from pipeline_lib.artifacts.ledger import NEW_COPIES
 from pipeline_lib.artifacts.progress import Progress
 from pipeline_lib.artifacts.provenance import distribution_versions
 from pipeline_lib.artifacts.stage import Stage
@@ -280,7 +281,12 @@ def length_mismatch(video: Mapping[str, Any], encoded: EncodedVideo, fps: float 
 
 
 def extract_frames(
-    spec: FramesSpec, shard_list: Path, output: Path, num_workers: int, max_failed_fraction: float = 1.0
+    spec: FramesSpec,
+    shard_list: Path,
+    output: Path,
+    num_workers: int,
+    max_failed_fraction: float = 1.0,
+    new_copies: Sequence[Mapping[str, Any]] = (),
 ) -> None:
     """Write a frame shard, resuming after the videos that an interrupted run finished.
 
@@ -290,6 +296,7 @@ def extract_frames(
         output: The HDF5 file to write.
         num_workers: The number of videos that are decoded at once.
         max_failed_fraction: The fraction of the videos that may be unusable.
+        new_copies: Entries that replace those of the list, because their files have changed. The shard records them.
     """
     videos = read_shard_list(shard_list)
     with Stage("extract_frames", MODULES, output) as stage:
@@ -299,11 +306,13 @@ def extract_frames(
             return
 
         num_frames = num_mismatched = 0
-        by_id = {video["id"]: video for video in videos}
+        by_id = {video["id"]: video for video in (*videos, *new_copies)}
+        if new_copies:
+            stage.record[NEW_COPIES] = {video["id"]: video["digest"] for video in new_copies}
         logger.info(f"frames {output.stem}: decoded by ffmpeg {ffmpeg_version()} ({ffmpeg_executable()})")
         with ShardPart(output, stage.record["digest"]) as part:
             done = part.done
-            pending = [video for video in videos if video["id"] not in done]
+            pending = [video for id, video in by_id.items() if id not in done]
             with Progress(f"frames {output.stem}", len(videos), "videos", initial=part.resumed) as progress:
                 for id, result in _extract_in_order(pending, spec, max(1, num_workers)):
                     if isinstance(result, EncodedVideo):

@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 
 from pipeline_lib.artifacts.checkpoint_files import locate_checkpoint, missing_checkpoint, read_header
 from pipeline_lib.artifacts.fingerprint import PLUGIN_PREFIX
-from pipeline_lib.artifacts.ledger import earlier_jobs
+from pipeline_lib.artifacts.ledger import NEW_COPIES, earlier_jobs
 from pipeline_lib.artifacts.manifest_summary import ManifestSummary, read_summary
 from pipeline_lib.artifacts.provenance import read_metadata
 from pipeline_lib.artifacts.tables import read_table
@@ -99,9 +99,7 @@ class Preflight:
     def check(self) -> None:
         """Raise one ``UserError`` that lists every problem that the pending jobs are known to have."""
         names = self._pending()
-        manifests = [name for name in names if self.reruns.job(name).stage == "manifest"]
-        for problem in filter(None, [*map(self._dropped_videos, manifests), unreadable_shards(self.reruns, names)]):
-            self._refuse_to_start(problem)
+        self._check_videos(names)
         problems = [problem for run in self._trainings() for problem in checkpoint_problems(self.reruns, run)]
         if problems:
             raise combine_errors(problems)
@@ -124,6 +122,11 @@ class Preflight:
         if problems:
             raise combine_errors(problems)
         self._check_cpu_time()
+
+    def record_lost_videos(self) -> None:
+        """Remember the videos that the pending manifests are about to drop, or that the user has given them up."""
+        for manifest in self._pending_manifests():
+            self._dropped_videos(manifest).record(self.layout, manifest)
 
     def has_large_trainings(self) -> bool:
         """Return whether a pending training has clips of the papers' size."""
@@ -164,6 +167,12 @@ class Preflight:
                 if finding.given(options).level == "warning" and not finding.is_inherited:
                     self._warn(one_line(f"{folder.name}: {with_details_command(finding, folder).message}"))
 
+        for name in names:
+            copies = (self.reruns.decide(name).result or {}).get(NEW_COPIES)
+            if copies:
+                count = counted(len(copies), "video")
+                self._warn(f"{name} was extracted from new copies of {count}: {first_few(copies, 3)}.")
+
         for shards, reason in self.reruns.unshared_reasons().items():
             self._warn(f"{shards} will be computed instead of linked from {self.config.shared_store}: {reason}.")
 
@@ -198,6 +207,20 @@ class Preflight:
     def _pending(self) -> list[str]:
         """List the artifacts that have to be computed."""
         return [name for name, rule in self.reruns.planned_jobs().items() if rule != "restore"]
+
+    def _pending_manifests(self) -> list[str]:
+        return [name for name in self._pending() if self.reruns.job(name).stage == "manifest"]
+
+    def _check_videos(self, names: Sequence[str]) -> None:
+        """Report the videos that have disappeared or changed, and refuse to go on without too many of them."""
+        for dropped in map(self._dropped_videos, self._pending_manifests()):
+            if dropped.needs_confirmation:
+                self._refuse_to_start(dropped.message)
+            elif dropped.message:
+                self._warn(dropped.message)
+        problem = unreadable_shards(self.reruns, names)
+        if problem:
+            self._refuse_to_start(problem)
 
     def _trainings(self) -> list[Replicate]:
         return [job.replicate for job in self._network_jobs(self._pending()) if job.protocol is None]

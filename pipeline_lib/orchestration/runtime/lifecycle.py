@@ -182,6 +182,7 @@ class Invocation:
         self._register()
         self._freeze()
         self._record_choices(edits)
+        self._preflight.record_lost_videos()
 
         minutes = self.plan.configuration.time_limit_minutes
         if minutes is not None:

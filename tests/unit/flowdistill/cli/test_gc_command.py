@@ -122,9 +122,8 @@ def test_the_leftovers_of_killed_jobs_are_deleted_unless_they_can_be_resumed(lab
     foreign.touch()
 
     # A lock excludes only other processes.
-    with subprocess.Popen(
-        [sys.executable, "-c", HOLD_LOCK, shard], stdin=subprocess.PIPE, stdout=subprocess.PIPE
-    ) as job:
+    command = [sys.executable, "-c", HOLD_LOCK, shard]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as job:
         job.stdout.readline()
         gc(lab, "--yes")
     assert temporary.exists() and len(list(shard.parent.rglob("blob"))) == 2

@@ -11,14 +11,16 @@ from tiny_lab import ROWS, Lab
 
 from flowdistill.__main__ import main
 from pipeline_lib.artifacts import fingerprint
-from pipeline_lib.artifacts.provenance import artifact_digest
+from pipeline_lib.artifacts.provenance import artifact_digest, read_record
 from pipeline_lib.config.data import check_data
 from pipeline_lib.evaluation.timing import time_inference
+from pipeline_lib.manifest.losses import Losses
 from pipeline_lib.orchestration.checks.preflight import Preflight
 from pipeline_lib.orchestration.plan import Plan
 from pipeline_lib.orchestration.reruns import Reruns
 from pipeline_lib.orchestration.runtime.flags import Flags
 from pipeline_lib.utils.errors import UserError
+from pipeline_lib.video.shards import Shard
 
 
 def dataset(**values: Any) -> dict[str, Any]:
@@ -38,7 +40,10 @@ def pending(plan: Plan, flags: Flags | None = None) -> list[str]:
     check_data("The test", ["mine"], plan.configuration.datasets)
     reruns = Reruns(plan, flags)
     reruns.request(frames(plan))
-    Preflight(reruns, print).check()
+    preflight = Preflight(reruns, print)
+    preflight.check()
+    if not reruns.flags.is_dry_run:
+        preflight.record_lost_videos()
     return list(reruns.planned_jobs())
 
 
@@ -111,7 +116,8 @@ DAMAGES = {
 @pytest.mark.parametrize("damage", DAMAGES)
 def test_an_unreadable_video_counts_as_deleted(lab: Lab, damage: str) -> None:
     DAMAGES[damage](lab.folder / "videos/train0.mp4")
-    with pytest.raises(UserError, match="keep_manifest"):
+    problem = "disappeared" if damage == "dangling" else "changed"
+    with pytest.raises(UserError, match=rf"{problem}.*a \(1 of 4\).*keep_manifest"):
         pending(lab.plan())
     gc(lab, "--intermediates")
     assert all(shard.exists() for shard in frames(lab.plan()))
@@ -197,6 +203,79 @@ def test_a_dataset_without_annotations_may_lose_only_a_few_videos(
     assert not pending(lab.plan(as_folder, KEEP))
 
 
+def class_folders(lab: Lab, sizes: dict[str, int]) -> dict[str, Any]:
+    """Replace a lab's videos by a folder per class, and return the settings that read them."""
+    shutil.rmtree(lab.folder / "videos")
+    names = [f"{label}/{label}{index}x" for label, size in sizes.items() for index in range(size)]
+    for seed, name in enumerate(names):
+        (lab.folder / "videos" / name).parent.mkdir(parents=True, exist_ok=True)
+        lab.render_video(name, seed)
+    return dataset(format="folder", annotations={"train": None}, infer_groups=False, probe="headers")
+
+
+def test_small_losses_are_reported_and_add_up_until_they_are_confirmed(
+    repository: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    lab = Lab(repository, tmp_path)
+    as_folder = class_folders(lab, {"a": 15, "b": 15})
+    summary = lab.plan().layout.summary("mine")
+    update(lab.plan(as_folder), summary)
+
+    def purge(name: str, *edits: dict[str, Any]) -> str:
+        (tmp_path / f"videos/{name}x.mp4").unlink(missing_ok=True)
+        plan = lab.plan(as_folder, *edits)
+        capsys.readouterr()
+        pending(plan)
+        output = capsys.readouterr().out
+        update(plan, summary)
+        return output
+
+    assert "a (1 of 15)" in purge("a/a0")
+    assert "2 of 30" in purge("b/b0")
+    with pytest.raises(UserError, match=r"3 of 30.*a \(2 of 15\), b \(1 of 15\).*allow_data_loss"):
+        purge("a/a1")
+
+    # A dry run reports the loss but does not confirm it, and a video that has come back no longer counts.
+    pending(lab.plan(as_folder, {"allow_data_loss": True}), Flags(is_dry_run=True))
+    assert "3 of 30" in capsys.readouterr().out
+    lab.render_video("b/b0x", seed=15)
+    assert "2 of 30" in purge("a/a1")
+
+    assert "3 of 30" in purge("a/a2", {"allow_data_loss": True})
+    assert "1 of 27" in purge("b/b1")
+
+
+def test_a_class_that_vanishes_stops_the_run_however_small_it_is(repository: Path, tmp_path: Path) -> None:
+    lab = Lab(repository, tmp_path)
+    as_folder = class_folders(lab, {"a": 5, "b": 5, "rare": 1})
+    update(lab.plan(as_folder), *frames(lab.plan(as_folder)))
+
+    (tmp_path / "videos/rare").rename(tmp_path / "videos/renamed")
+    assert pending(lab.plan(as_folder))
+    shutil.rmtree(tmp_path / "videos/renamed")
+    with pytest.raises(UserError, match=r"rare \(1 of 1"):
+        pending(lab.plan(as_folder))
+
+
+@pytest.mark.parametrize(
+    ("sizes", "lost", "stops"),
+    [
+        ([50, 50], [3, 2], False),
+        ([50, 50], [3, 3], True),
+        ([96, 4], [0, 1], False),
+        ([96, 4], [0, 2], True),
+        ([5000, 5000], [50, 50], False),
+        ([5000, 5000], [50, 51], True),
+    ],
+)
+def test_a_loss_needs_confirmation_if_it_is_large_by_any_measure(
+    sizes: list[int], lost: list[int], stops: bool
+) -> None:
+    labels = {f"{label}/{index}": [str(label)] for label, size in enumerate(sizes) for index in range(size)}
+    gone = [f"{label}/{index}" for label, count in enumerate(lost) for index in range(count)]
+    assert Losses(labels, gone).needs_confirmation == stops
+
+
 def test_a_namesake_in_another_class_folder_does_not_stand_in_for_a_video(repository: Path, tmp_path: Path) -> None:
     lab = Lab(repository, tmp_path)
     (tmp_path / "videos/new.mp4").unlink()
@@ -208,7 +287,7 @@ def test_a_namesake_in_another_class_folder_does_not_stand_in_for_a_video(reposi
 
     for name in ("a/0", "a/1", "b/2", "b/3"):
         (tmp_path / f"videos/{name}.mp4").unlink()
-    with pytest.raises(UserError, match=r"4 videos.*keep_manifest"):
+    with pytest.raises(UserError, match=r"4 of 8.*keep_manifest"):
         pending(lab.plan(as_folder))
 
 
@@ -236,6 +315,57 @@ def test_a_lost_shard_needs_only_its_own_videos(lab: Lab) -> None:
         if f"{name}.mp4" in plan.layout.shard_list("mine", "000").read_text():
             shutil.copy(lab.folder / "backup" / f"{name}.mp4", lab.folder / "videos")
     assert pending(plan) == update(plan, *frames(plan)) == [plan.layout.key(frames(plan)[0])]
+
+
+def download_again(lab: Lab, name: str, old: bytes = b"Ip", new: bytes = b"Ip XCOPY=2") -> None:
+    """Change the header of a video, by default in a way that does not affect its frames."""
+    video = lab.folder / f"videos/{name}.mp4"
+    video.write_bytes(video.read_bytes().replace(old, new, 1))
+
+
+@pytest.mark.parametrize("has_same_frames", [pytest.param(True, marks=pytest.mark.slow), False])
+def test_a_lost_shard_is_extracted_from_new_copies_if_the_user_accepts_them(
+    lab: Lab, has_same_frames: bool, capsys: pytest.CaptureFixture[str]
+) -> None:
+    plan = lab.plan(KEEP)
+    replicate = plan.replicate("teacher_demo")
+    update(plan, replicate.weights)
+    weights = replicate.weights.read_bytes()
+    shard = next(path for path in frames(plan) if "train0" in Shard(path).index)
+    flow = plan.layout.motion("mine", "short64_native", "mine", shard.stem)
+    original = artifact_digest(shard), artifact_digest(flow)
+
+    shard.unlink()
+    if not has_same_frames:
+        lab.render_video("train0", seed=100)
+    download_again(lab, "train0")
+    with pytest.raises(UserError, match=r"changed.*train0.*allow_data_loss") as error:
+        pending(plan)
+    assert "gone" not in str(error.value)
+
+    accepting = lab.plan(KEEP, {"allow_data_loss": True})
+    assert pending(accepting)
+    update(accepting, shard, replicate.weights)
+    assert list(read_record(shard)["new_copies"]) == ["train0"] and not Shard(shard).rejected
+    assert ((artifact_digest(shard), artifact_digest(flow)) == original) == has_same_frames
+    assert artifact_digest(shard) in read_record(flow)["inputs"].values()
+    assert not update(plan, shard, replicate.weights) and replicate.weights.read_bytes() == weights
+
+    reruns = Reruns(plan)
+    reruns.request([replicate.weights])
+    capsys.readouterr()
+    Preflight(reruns, print).warn_about_data()
+    assert "train0" in capsys.readouterr().out
+
+
+@pytest.mark.parametrize(("old", "new"), [(b"YUV4MPEG2", b"<html>"), (b"F25:1", b"F5:1")])
+def test_another_file_is_not_accepted_as_a_new_copy(lab: Lab, old: bytes, new: bytes) -> None:
+    plan = lab.plan(KEEP, {"allow_data_loss": True})
+    shard = next(path for path in frames(plan) if "train0" in Shard(path).index)
+    shard.unlink()
+    download_again(lab, "train0", old, new)
+    assert main(Reruns(plan).arguments(plan.layout.key(shard), "run-test", 1)) != 0
+    assert not shard.exists()
 
 
 def test_a_kept_manifest_survives_an_update_and_the_loss_of_its_token(
