@@ -52,7 +52,9 @@ def fit(
     reset: Annotated[
         list[str] | None, Option(metavar="OPTION", help="Reset a stored option to its default. Can be repeated.")
     ] = None,
-    overwrite: Annotated[bool, Option("--overwrite", help="Replace a model that was fitted on other labels.")] = False,
+    overwrite: Annotated[
+        bool, Option("--overwrite", help="Replace a model that was fitted on other labels, or on videos that are gone.")
+    ] = False,
     dry_run: Annotated[
         bool, Option("--dry-run", "-n", help="Only read the labels and check the videos. Store nothing.")
     ] = False,

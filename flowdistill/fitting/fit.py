@@ -20,6 +20,7 @@ from flowdistill.fitting.evaluation import FitEvaluation
 from flowdistill.fitting.features.extract import extract_features
 from flowdistill.fitting.labels.reading import Labels, lists_events
 from flowdistill.fitting.labels.summary import describe_labels
+from flowdistill.fitting.lost_videos import VideoHistory
 from flowdistill.fitting.report import next_commands, summary, wrapped
 from flowdistill.fitting.result import DataWarning, FitResult
 from flowdistill.fitting.run_folder import previewing, save_inputs, save_model, stale_export_warning, updating
@@ -32,6 +33,7 @@ from flowdistill.runs.trust import approve_plugins
 from pipeline_lib.artifacts.layout import MANIFEST
 from pipeline_lib.artifacts.tables import read_table
 from pipeline_lib.datasets.schema import TEST
+from pipeline_lib.manifest.losses import Losses
 from pipeline_lib.manifest.summarize import findings_text, one_line, read_findings, with_details_command
 from pipeline_lib.utils import cpu
 from pipeline_lib.utils.errors import UserError
@@ -86,7 +88,8 @@ def fit(
         window: The length of the sliding window over a recording, in seconds. The default is 2, or less if the events
             are brief.
         reset: The names of stored options to return to their defaults.
-        overwrite: Allow a run that has a model to switch to different labels.
+        overwrite: Allow a run that has a model to switch to different labels, or to go on after many of its videos or
+            a whole class have disappeared.
         dry_run: Only read the labels and check the videos. Nothing is stored.
         cores: The number of CPU cores to use. The default is all of them.
         verbose: Print the labels, the data checks and the results, instead of logging them and issuing warnings.
@@ -95,8 +98,8 @@ def fit(
         The model with its metrics, its held-out predictions and the outcome of the data checks.
 
     Raises:
-        UserError: If an option is invalid, the labels cannot be read or are too few, a video is missing, or an encoder
-            fails.
+        UserError: If an option is invalid, the labels cannot be read or are too few, a video is missing, many
+            videos have disappeared since an earlier fit, or an encoder fails.
 
     Warns:
         DataWarning: For each problem with the data, such as leakage between the training set and the test set.
@@ -128,11 +131,15 @@ def fit(
         options = merge_options(run, new_labels, given, _as_list(reset) or [], overwrite)
         approve_plugins(run.path, options.available_plugins, are_named=plugins is not None)
 
-        label_kind = _choose_kind(options)
-        labeled = label_kind.read_labels(options)
-        _check_trainable(labeled)
-        spec = make_spec(run.scratch or run.name, options, labeled, num_cores)
+        history = VideoHistory(run.path)
+        with history.explaining_errors():
+            label_kind = _choose_kind(options)
+            labeled = label_kind.read_labels(options)
+            _check_trainable(labeled)
+            spec = make_spec(run.scratch or run.name, options, labeled, num_cores)
         messages.show_checks(labeled, spec, dry_run)
+        losses = history.losses(spec.manifest)
+        messages.show_losses(losses, overwrite, dry_run)
 
         spec = with_encoders(spec, options, download=not dry_run)
         if dry_run:
@@ -147,6 +154,7 @@ def fit(
 
         fitted = train(spec, labeled, label_kind)
         save_model(spec, options, fitted)
+        history.save(spec.manifest, unconfirmed=[] if overwrite else losses.ids)
         messages.show_results(fitted.results, run.name)
         return replace(FitResult.load(run.path), warnings=messages.problems, rejected=_rejected(spec))
 
@@ -216,6 +224,18 @@ class _Messages:
 
         problems = [finding.message for finding in findings if finding.level == "warning"]
         self.warn([*labels.listing.notes.messages(), *problems], stacklevel=4)
+
+    def show_losses(self, losses: Losses, is_confirmed: bool, is_dry_run: bool) -> None:
+        """Report the videos that have disappeared. Raise ``UserError`` if the user has to confirm that first."""
+        if not losses.ids:
+            return
+        problem = losses.describe("this run")
+        if losses.needs_confirmation and not is_confirmed:
+            problem += " Restore them, or pass --overwrite to replace the model with one that is fitted without them."
+            if not is_dry_run:
+                raise UserError(problem)
+        self._show(f"Warning: {problem}\n")
+        self.warn([problem], stacklevel=4)
 
     def show_results(self, results: FitEvaluation, run: Path) -> None:
         """Show the evaluation of the new model, and how to use it."""

@@ -38,6 +38,10 @@ class RunLayout:
         """Return the file that lists the folders which a model was exported to, one per line."""
         return self.run / ".export_folders"
 
+    def video_history(self) -> Path:
+        """Return the file that lists the videos of earlier fits, so that a refit notices if some have disappeared."""
+        return self.run / ".videos.json"
+
     def spec(self) -> Path:
         """Return the file with the spec of the latest fit."""
         return self.root / "spec.json"

@@ -138,6 +138,7 @@ class Project(RuleBasedStateMachine):
         self.unsaved_options: dict[str, Any] = {"backbone": "none", "plugins": self.folder / "tint.py"}
         self.plugin_changes: set[str] = set()
         self.was_run_renamed = False
+        self.has_lost_videos = False
 
         self.stored: set[tuple[object, ...]] = set()
         self.num_unchecked = 0
@@ -193,10 +194,15 @@ class Project(RuleBasedStateMachine):
         options["reset"] = [name for name, value in options.items() if value is None]
         if self.uses_dataframe:
             paths = [self.video_folder / video.file for video in self.videos.values()]
-            return fit(self.table(paths), self.run, cores=1, **options)
-        if self.run.exists():
-            return fit(self.run, cores=1, **options)
-        return fit(self.folder / "labels.csv", self.run, cores=1, **options)
+            arguments = (self.table(paths), self.run)
+        else:
+            arguments = (self.run,) if self.run.exists() else (self.folder / "labels.csv", self.run)
+        try:
+            return fit(*arguments, cores=1, **options)
+        except UserError as error:
+            if not self.has_lost_videos or "without them" not in str(error):
+                raise
+        return fit(*arguments, cores=1, overwrite=True, **options)
 
     def saved_files(self) -> dict[str, bytes]:
         """Read everything in the run that is not a cache."""
@@ -298,6 +304,7 @@ class Project(RuleBasedStateMachine):
     @rule(index=INDICES)
     def remove_video(self, index: int) -> None:
         (self.video_folder / self.videos.pop(self.pick(index)).file).unlink()
+        self.has_lost_videos = True
 
     @rule(index=INDICES, is_same_footage=st.booleans())
     def replace_video(self, index: int, is_same_footage: bool) -> None:
@@ -474,6 +481,43 @@ def test_a_project_survives_moves_a_renamed_video_and_interruptions(project: Pro
     project.interrupt("saving")
     project.check()
     assert not project.unsaved_options
+
+
+def test_videos_that_disappear_are_reported_and_add_up(project: Project, caplog: pytest.LogCaptureFixture) -> None:
+    clips, run = project.folder / "clips", project.run
+    project.kind = "clips"
+    for seed in range(20):
+        label = "rare" if seed < 2 else ["gray", "red"][seed % 2]
+        project.write_video(clips / label / f"{seed:02d}x.mp4", seed)
+    project.add_video("unused")
+    project.write_sources(project.folder)
+    fit(clips, run, backbone="none", plugins=project.folder / "tint.py", cores=1)
+
+    def losses(**options: Any) -> list[str]:
+        return [warning for warning in fit(run, cores=1, **options).warnings if "disappeared" in warning]
+
+    # Neither a video in another class nor a deleted cache changes what counts as lost.
+    (clips / "gray/02x.mp4").rename(clips / "red/renamed.mp4")
+    (clips / "gray/04x.mp4").unlink()
+    (clips / "red/03x.mp4").unlink()
+    shutil.rmtree(run / "cache")
+    (warning,) = losses()
+    assert "2 of 20" in warning and "gray (1 of 9)" in warning and "red (1 of 9)" in warning
+
+    (clips / "red/05x.mp4").unlink()
+    before = project.saved_files()
+    with pytest.raises(UserError, match=r"3 of 20.*--overwrite"):
+        losses()
+    assert losses(dry_run=True) and project.saved_files() == before
+    assert losses(overwrite=True) and not losses(dry_run=True)
+
+    shutil.rmtree(clips / "rare")
+    with pytest.raises(UserError, match=r"rare \(2 of 2"):
+        losses()
+    shutil.rmtree(clips / "gray")
+    with pytest.raises(TooFewLabels):
+        losses()
+    assert "gray (7 of 7" in caplog.text
 
 
 @pytest.mark.slow
