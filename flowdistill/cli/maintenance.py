@@ -252,7 +252,7 @@ def _remove_shards(plan: "Plan", inventory: "Inventory", shards: "list[Version]"
             folders = dict.fromkeys(artifact.parent for artifact in in_use if in_use[artifact] == user)
             print(f"Keeping files that an active run is using: {first_few(folders)}.\n{user}")
 
-        labels = {}
+        labels: dict[Path, Path] = {}
         for shard in shards:
             if shard.artifact not in in_use:
                 # All shards of a folder share one line.

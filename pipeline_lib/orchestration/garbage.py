@@ -145,20 +145,20 @@ class Inventory:
 
     def _scan_folders(self) -> None:
         """Find the temporary and the unknown files."""
-        owners = {}
+        owners: dict[Path, Path] = {}
         for artifact in self._artifacts:
-            _, *companions = ledger.files_of(artifact)
-            owners |= dict.fromkeys([*companions, lock_path(artifact)], artifact)
+            owners |= dict.fromkeys([*ledger.files_of(artifact), lock_path(artifact)], artifact)
+            # A file under this name is ours only if it is among the recognized versions.
+            if artifact.exists():
+                del owners[artifact]
         for version in (*self.shards, *self._results):
             written = [version.folder / name for name in read_sidecar(version.path).get("files", ())]
             owners |= dict.fromkeys([*ledger.files_of(version.path), *written], version.artifact)
-        final_names = owners | {artifact: artifact for artifact in self._artifacts}
 
         for path in self._files():
             match = PARTIAL_NAME.fullmatch(path.name)
-            known = final_names if match else owners
             final = path.with_name(match[1]) if match else path
-            owner = next((known[other] for other in (final, *final.parents) if other in known), None)
+            owner = next((owners[other] for other in (final, *final.parents) if other in owners), None)
             if owner is None:
                 self.unknown_files.append(path)
             elif match:

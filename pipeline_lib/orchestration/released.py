@@ -67,7 +67,7 @@ def find_shared_formats(config: Config, layouts: Sequence[Layout]) -> dict[str, 
 
 
 def _extracted_formats(layouts: Sequence[Layout], dataset: str, include_deleted: bool) -> set[str]:
-    formats = set()
+    formats: set[str] = set()
     for layout in layouts:
         formats.update(path.parent.name for path in layout.root.glob(f"frames/{dataset}/*/[0-9]*.h5"))
         if include_deleted:

@@ -561,7 +561,7 @@ class Reruns:
         record = read_record(weights) or {}
         switch = self._describe_switch(name, record)
         # Weights without training steps are only a copy of the authors' checkpoint.
-        if not switch or record["parameters"]["recipe"].get("steps") == 0:
+        if not switch or record["parameters"].get("recipe", {}).get("steps") == 0:
             return ""
         return (
             f"warning: {switch}, so a run sets the trained model in {weights.parent} aside. The model is kept, and "

@@ -16,6 +16,7 @@ from pipeline_lib.artifacts.atomic import write_bytes
 from pipeline_lib.artifacts.journal import Journal
 from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.artifacts.provenance import read_record
+from pipeline_lib.orchestration.plan import load_plan
 
 OTHER_QUALITY = {"frame_formats": {"short64_native": {"jpeg_quality": 50}}}
 OTHER_SEED = {"experiments": {"teacher_demo": {"seeds": [1]}}}
@@ -147,3 +148,25 @@ def test_the_results_of_built_in_experiments_are_not_called_unused(
     output = capsys.readouterr().out
     assert str(unknown.parent) in output and str(built_in.parent) not in output
     assert built_in.exists() and unknown.exists()
+
+
+@pytest.mark.slow
+def test_unused_proposals_are_deleted_and_not_computed_again_until_a_job_reads_them(
+    repository: Path, tmp_path: Path
+) -> None:
+    values = {
+        "output": str(tmp_path / "output"),
+        "datasets": {"synthetic_boxes": {"synthetic": {"num_train": 4, "num_validation": 2}}},
+    }
+    configfile = tmp_path / "my.yaml"
+    for shift in (0.2, 0.1):
+        configfile.write_text(json.dumps(values | {"proposals": {"jittered": {"shift": shift}}}))
+        plan = load_plan(repository, [configfile])
+        shard = plan.layout.proposals("synthetic_boxes", "short64_native", "jittered", "000")
+        update(plan, shard)
+    (superseded,) = shard.parent.glob(".versions/*/*/*.parquet")
+
+    assert main(["gc", "--project", str(repository), "--configfile", str(configfile), "--yes"]) == 0
+    assert shard.exists() and not superseded.exists()
+    shard.unlink()
+    assert decide(plan, shard).action == "lazy"
