@@ -12,6 +12,9 @@ from pipeline_lib.video.content import digest_as, read_shard_list
 from pipeline_lib.video.ffmpeg import SOURCE_KEYS
 from pipeline_lib.video.flow_folders import flow_digest
 
+# Like the manifest, this module only describes files. An edit to the probes must not extract all frames again.
+EXCLUDE_FROM_FINGERPRINT = True
+
 # Encoders differ by a few frames in where they cut a clip.
 _DURATION_TOLERANCE_SECONDS = 0.5
 
