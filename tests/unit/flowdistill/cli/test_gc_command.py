@@ -169,4 +169,6 @@ def test_unused_proposals_are_deleted_and_not_computed_again_until_a_job_reads_t
     assert main(["gc", "--project", str(repository), "--configfile", str(configfile), "--yes"]) == 0
     assert shard.exists() and not superseded.exists()
     shard.unlink()
-    assert decide(plan, shard).action == "lazy"
+    # The content is still known, so the evaluations that have read the shard stay finished.
+    decision = decide(plan, shard)
+    assert decision.action == "lazy" and decision.result is not None
