@@ -214,7 +214,8 @@ class PaddedMaxPool3d(nn.Module):
 
 def is_cpu_inference(x: Tensor) -> bool:
     """Return whether a tensor is computed on the CPU, without gradients, and not for an export or the compiler."""
-    return x.is_cpu and not (torch.is_grad_enabled() or torch.jit.is_tracing() or torch.compiler.is_compiling())
+    is_traced = torch.jit.is_tracing() or torch.compiler.is_compiling()  # type: ignore[attr-defined,no-untyped-call]
+    return x.is_cpu and not torch.is_grad_enabled() and not is_traced
 
 
 def _separable_max_pool(
