@@ -6,6 +6,7 @@ import logging
 import math
 import time
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -14,11 +15,13 @@ import torch
 
 from pipeline_lib.artifacts.atomic import atomic_path
 from pipeline_lib.artifacts.checkpoint_files import checksum, link_or_copy, read_verified
+from pipeline_lib.artifacts.layout import TRAINING_LOG
+from pipeline_lib.artifacts.ledger import remove_if_empty
 from pipeline_lib.config.training import Recipe
 from pipeline_lib.training.metrics_log import AverageMeter
 from pipeline_lib.training.optimizers import DivergedError, divergence_advice
 from pipeline_lib.training.validation import Score
-from pipeline_lib.utils.errors import NO_ROOM
+from pipeline_lib.utils.errors import NO_ROOM, PARTIAL_NAME
 
 logger = logging.getLogger(__name__)
 
@@ -46,7 +49,7 @@ class Checkpoints:
 
     def paths(self) -> list[Path]:
         """List the checkpoint files, oldest first, without verifying them."""
-        return sorted(self.folder.glob("step_*.pt"))
+        return sorted(self.folder.glob(f"step_{9 * '[0-9]'}.pt"))
 
     @property
     def last_path(self) -> Path | None:
@@ -91,6 +94,14 @@ class Checkpoints:
         for old in self.paths()[: -self.keep]:
             old.unlink()
         return self.path(step)
+
+    def delete(self) -> None:
+        """Delete what the training has written. The folder stays if it has other files, such as a renamed copy."""
+        temporary = [path for path in self.folder.glob(".*") if PARTIAL_NAME.fullmatch(path.name)]
+        for path in (*self.paths(), self.best_path, *temporary, self.folder / TRAINING_LOG, self.folder / "digest"):
+            with suppress(OSError):
+                path.unlink()
+        remove_if_empty(self.folder)
 
     def latest(self) -> tuple[int, dict[str, Any]] | None:
         """Load the step and state of the latest valid checkpoint, or None. Corrupt ones are logged and deleted."""

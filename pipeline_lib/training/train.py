@@ -8,7 +8,6 @@ import json
 import logging
 import math
 import shlex
-import shutil
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from functools import partial
@@ -481,7 +480,7 @@ def _save_trained(
     }
     _finish(stage, network, bytes(trainer.metrics.content), spec, trainer.index, clip_stats, measurements)
     logger.info(f"time in this run: {format_phase_times(seconds)}")
-    shutil.rmtree(trainer.policy.checkpoints.folder, ignore_errors=True)
+    trainer.policy.checkpoints.delete()
 
 
 def _save_untrained(spec: TrainingSpec, layout: Layout, index: ClipIndex, stage: Stage, ranks: DistContext) -> None:

@@ -51,6 +51,15 @@ def state(value: float) -> dict[str, object]:
     return {"module": {"w": torch.full((3,), value)}}
 
 
+def test_a_finished_training_deletes_only_its_own_checkpoints(packed, tmp_path):
+    kept = [tmp_path / "run/checkpoints" / name for name in ("NOTES.md", "step_000000001_for_the_paper.pt")]
+    kept[0].parent.mkdir(parents=True)
+    for path in kept:
+        path.write_text("mine")
+    train(tiny_training(packed, recipe={"steps": 4, "save_every": 1}), packed.root, tmp_path / "run", 0)
+    assert sorted(kept[0].parent.iterdir()) == kept
+
+
 def test_a_nan_loss_is_replaced_as_best_by_any_finite_loss(tmp_path):
     recipe = load_plan(Path()).configuration.recipes["demo_rgb"].model_copy(update={"val_every": 1})
     checkpoints = Checkpoints(tmp_path / "c", "origin", keep=1)
