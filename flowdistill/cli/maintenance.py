@@ -143,8 +143,8 @@ def gc(
 ) -> None:
     """Free disk space by deleting unused frames, optical flow, proposals and cached features.
 
-    Without --yes, the files are only listed. Anything that an active run uses is kept, and so is anything that might
-    not be made again. Models, checkpoints, predictions and reports are never deleted. The unused ones are listed, so
+    Without --yes, the files are only listed. Anything that an active run uses is kept, and so are shards whose videos
+    are gone. Models, checkpoints, predictions and reports are never deleted. The unused ones are listed, so
     that you can remove them yourself.
     """
     from flowdistill.runs.distill_folder import FILE_NAME
@@ -175,6 +175,7 @@ def _collect_garbage(
 ) -> None:
     from pipeline_lib.orchestration.garbage import Inventory
     from pipeline_lib.orchestration.plan import load_plan
+    from pipeline_lib.orchestration.runtime.invocations import artifacts_in_use
 
     common.reject_options("--intermediates", keep=intermediates and keep)
     root = plan.layout.root
@@ -193,6 +194,10 @@ def _collect_garbage(
 
     shards = inventory.unused_shards()
     results = inventory.unused_results()
+    # An active run may have another configuration.
+    in_use = artifacts_in_use(plan.layout, [result.artifact for result in results])
+    results = [result for result in results if result.artifact not in in_use]
+
     undefined = [shard.path for shard in shards if not inventory.is_defined(shard.artifact)]
     undefined += [result.path for result in results if not result.is_defined]
     if undefined and not has_own_config:

@@ -21,7 +21,7 @@ from pipeline_lib.orchestration.jobs import UnknownArtifactError
 from pipeline_lib.orchestration.plan import Plan
 from pipeline_lib.orchestration.released import describe_switch, earlier_setting
 from pipeline_lib.orchestration.reruns import Reruns
-from pipeline_lib.utils.errors import PARTIAL_NAME, UserError
+from pipeline_lib.utils.errors import PARTIAL_NAME, UserError, counted
 
 _FOLDERS = (*SHARD_FOLDERS, "experiments", "evaluations", "report", "media")
 
@@ -51,6 +51,7 @@ class UnusedResult:
     """A model, an evaluation, a report or a synthetic dataset that no configuration needs.
 
     Attributes:
+        artifact: The path at which its job writes.
         path: The file or folder that the user can remove.
         training_seconds: How long the model has been trained, if that is known.
         reason: What has replaced the result.
@@ -58,6 +59,7 @@ class UnusedResult:
         is_switched_off: Whether ``use_released`` is the reason, so that the user may well want it back.
     """
 
+    artifact: Path
     path: Path
     training_seconds: float | None
     reason: str
@@ -220,7 +222,11 @@ class Inventory:
             if not self._is_needed(version):
                 result = self._describe(version)
                 results.setdefault(result.path, result)
-        return list(results.values())
+
+        # Keys such as `init_from` and `resume` can name the file of a result that has no job of its own.
+        named = {path for reruns in self._plans for path in _named_paths(reruns.plan.sources.values)}
+        needed = {parent for path in named for parent in (path, *path.parents)}
+        return [result for path, result in results.items() if path.resolve() not in needed]
 
     def _describe(self, version: Version) -> UnusedResult:
         record = _read_record(version.path)
@@ -240,7 +246,11 @@ class Inventory:
             path = version.artifact
         else:
             path = version.artifact.parent
-        return UnusedResult(path, _training_seconds(version), reason, is_defined, bool(switch))
+
+        num_unknown = sum(file.is_relative_to(path) for file in self.unknown_files)
+        if num_unknown:
+            reason += f"; also holds {counted(num_unknown, 'file')} that the workflow has no record of"
+        return UnusedResult(version.artifact, path, _training_seconds(version), reason, is_defined, bool(switch))
 
     def _training_record(self, version: Version, record: Record) -> Record:
         """Return the provenance of a model, or of the model behind an evaluation. It is empty for other results."""
@@ -260,6 +270,15 @@ class Inventory:
             return describe_switch(self._plans[0].plan.replicate(experiment), training) if training else ""
         except UserError:
             return ""
+
+
+def _named_paths(value: object) -> Iterator[Path]:
+    """Yield the real path of every string in a configuration that could be a path."""
+    if isinstance(value, dict | list | tuple):
+        for item in value.values() if isinstance(value, dict) else value:
+            yield from _named_paths(item)
+    elif isinstance(value, str) and "/" in value:
+        yield Path(os.path.realpath(os.path.expanduser(value)))  # noqa: PTH111 (Path raises for an unknown user)
 
 
 def _describe_replacement(record: Record, current: Record) -> str:

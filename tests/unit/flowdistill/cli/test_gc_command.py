@@ -17,6 +17,7 @@ from pipeline_lib.artifacts.journal import Journal
 from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.artifacts.provenance import read_record
 from pipeline_lib.orchestration.plan import load_plan
+from pipeline_lib.orchestration.runtime.invocations import registered_command
 
 OTHER_QUALITY = {"frame_formats": {"short64_native": {"jpeg_quality": 50}}}
 OTHER_SEED = {"experiments": {"teacher_demo": {"seeds": [1]}}}
@@ -68,6 +69,24 @@ def test_models_and_predictions_are_listed_but_never_deleted(lab: Lab, capsys: p
     # Removing only the weights leaves nothing that could be taken for them.
     (stored / replicate.weights.name).unlink()
     assert decide(lab.plan(), replicate.weights).action == "run"
+
+
+def test_removing_a_model_is_not_suggested_while_it_is_named_or_in_use(lab: Lab, capsys) -> None:
+    weights = lab.plan().replicate("teacher_demo").weights
+    update(lab.plan(), weights)
+
+    def row(edit: dict[str, Any]) -> str:
+        capsys.readouterr()
+        gc(lab, edit=edit)
+        lines = capsys.readouterr().out.splitlines()
+        return next((line for line in lines if line.startswith(f"{weights.parent} ")), "")
+
+    assert row(OTHER_SEED) and "1 file" not in row(OTHER_SEED)
+    assert not row({"experiments": {"teacher_demo": {"seeds": [1], "init_from": str(weights)}}})
+    with registered_command(lab.plan().layout, [], weights):
+        assert not row(OTHER_SEED)
+    weights.with_name("NOTES.md").touch()
+    assert "1 file" in row(OTHER_SEED)
 
 
 def test_files_that_the_workflow_has_not_written_are_kept_and_named(
