@@ -2,6 +2,7 @@
 
 import codecs
 import glob
+import json
 import logging
 import os
 import shutil
@@ -92,31 +93,21 @@ def expand_videos(patterns: Iterable[str]) -> dict[str, str]:
     return videos
 
 
-def expand_clips(patterns: Iterable[str], shard: Shard | None = None) -> dict[Clip, str]:
-    """Expand patterns as ``expand_videos`` does, and also tables of clips. With ``shard``, keep only its videos."""
+def expand_clips(patterns: Iterable[str]) -> dict[Clip, str]:
+    """Expand patterns as ``expand_videos`` does, and also tables of clips."""
     clips: dict[Clip, str] = {}
-    names: dict[Clip, str] = {}
     for pattern in patterns:
         path = as_path(pattern)
-        matches: Mapping[Any, str]
         if is_table(path):
-            matches = dict.fromkeys(read_clips(path), "") or {pattern: "the table is empty"}
+            clips |= dict.fromkeys(read_clips(path), "") or {pattern: "the table is empty"}
         else:
-            matches = expand_videos([pattern])
-        clips.update(matches)
-        if shard is not None:
-            names.update({clip: _relative_name(video_of(clip), pattern) for clip in matches})
-    return {clip: problem for clip, problem in clips.items() if shard is None or shard.contains(names[clip])}
+            clips.update(expand_videos([pattern]).items())
+    return clips
 
 
-def _relative_name(video: str, pattern: str) -> str:
-    """Return a video's path below what it has in common with the argument that found it, but at least its file name.
-
-    This name stays the same if a node mounts or copies the folder somewhere else.
-    """
-    parts = path_parts(video)
-    num_common = len(os.path.commonprefix([parts[:-1], path_parts(pattern)]))  # noqa: RUF071 - tuples of whole names
-    return "/".join(parts[num_common:])
+def select_shard(clips: Mapping[Clip, str], shard: Shard | None) -> dict[Clip, str]:
+    """Keep the entries of ``expand_clips`` that belong to a shard, or all of them if there is none."""
+    return {clip: problem for clip, problem in clips.items() if shard is None or shard.contains(video_of(clip))}
 
 
 def path_parts(path: str) -> tuple[str, ...]:
@@ -217,6 +208,21 @@ class Extract(BaseModel):
         """Return the path of a video's array within ``folder``."""
         return Path(*path_parts(video)[self.depth :]).with_suffix(".npy").as_posix()
 
+    def move_earlier_array(self, video: str) -> None:
+        """Rename a video's array if it was written before videos from other folders made the names longer."""
+        target = self.folder / self.file(video)
+        parts = Path(self.file(video)).parts
+        for start in range(1, len(parts)):
+            earlier = self.folder.joinpath(*parts[start:])
+            sidecar = earlier.with_suffix(".npy.json")
+            if target.exists() or not (earlier.is_file() and sidecar.is_file()):
+                continue
+            if json.loads(sidecar.read_bytes())["video"] == str(as_path(video).resolve()):
+                logger.warning(f"{earlier} is now {target}, because the videos come from more folders than before.")
+                target.parent.mkdir(parents=True, exist_ok=True)
+                earlier.replace(target)
+                sidecar.replace(target.with_suffix(".npy.json"))
+
     def start(self, options: ModelOptions) -> Worker:
         """Load the models, and check that the output folder has no features from different models or settings."""
         from flowdistill.inference.features import Extractor
@@ -233,6 +239,7 @@ class Extract(BaseModel):
 
         def run(clip: Clip) -> BatchRecord:
             video = video_of(clip)
+            self.move_earlier_array(video)
             print(extractor.write(as_path(video), self.folder / self.file(video)), flush=True)
             return BatchRecord(video=video, file=self.file(video))
 
@@ -288,7 +295,9 @@ def iterate_results(task: Task, options: ModelOptions, videos: Mapping[Clip, str
         yield BatchRecord(video=printable(video_of(video)), problem=problem) if problem else worker.try_video(video)
 
 
-def write_results(task: Task, options: ModelOptions, videos: Mapping[Clip, str], output: Path) -> int:
+def write_results(
+    task: Task, options: ModelOptions, videos: Mapping[Clip, str], output: Path, shard: Shard | None = None
+) -> int:
     """Process videos resumably, and write one table.
 
     Args:
@@ -296,10 +305,16 @@ def write_results(task: Task, options: ModelOptions, videos: Mapping[Clip, str],
         options: How to load the models.
         videos: From ``expand_clips``.
         output: The table, whose suffix selects the format.
+        shard: The part of ``videos`` to process. The table gets the columns that all of them need.
 
     Returns:
         The exit status, which is 1 if any video failed.
     """
+    columns = list(task.columns)
+    if any(isinstance(video, Segment) for video in videos):
+        columns[1:1] = ["start", "end"]
+    videos = select_shard(videos, shard)
+
     worker = task.start(options)
     work_folder = part_folder(output)
     key = digest([task.model_dump(mode="json"), worker.digest])[:16]
@@ -318,9 +333,6 @@ def write_results(task: Task, options: ModelOptions, videos: Mapping[Clip, str],
             print(f"No video could be processed, so {output} was not written.", file=sys.stderr)
         else:
             num_features = len(first.features or b"") // 4 if first else 0
-            columns = list(task.columns)
-            if any(isinstance(video, Segment) for video in videos):
-                columns[1:1] = ["start", "end"]
             with atomic_path(output) as temporary:
                 WRITERS[output.suffix](temporary, results, columns, num_features)
             print(f"{output}: {tally}")

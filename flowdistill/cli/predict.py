@@ -195,9 +195,10 @@ def _classify(
     from flowdistill.cli import batch
 
     if output is None:
-        return batch.print_results(batch.iterate_results(task, options, batch.expand_clips(videos, shard)), as_json)
+        clips = batch.select_shard(batch.expand_clips(videos), shard)
+        return batch.print_results(batch.iterate_results(task, options, clips), as_json)
     common.check_output(output, (".csv", ".parquet"))
-    return batch.write_results(task, options, batch.expand_clips(videos, shard), output)
+    return batch.write_results(task, options, batch.expand_clips(videos), output, shard)
 
 
 def _watch(
@@ -296,14 +297,12 @@ def features(
     from flowdistill.cli.batch import Embed, Extract, expand_clips, path_parts, refuse_segments, write_results
 
     part = parse_shard(shard)
+    files = expand_clips(videos)
     if output.suffix in (".csv", ".parquet"):
         common.reject_options("one vector per video", stride=stride, flow=flow, window=window, layout=layout)
         table = shard_path(output, part)
         common.check_output(table, (table.suffix,), inputs=map(Path, videos))
-        return write_results(Embed(model=model), options, expand_clips(videos, part), table)
-
-    # The names of the arrays depend on the videos of all shards.
-    files = expand_clips(videos)
+        return write_results(Embed(model=model), options, files, table, part)
     refuse_segments(files, "features -o FOLDER")
 
     # The output mirrors everything below the folder that all inputs have in common.
@@ -318,8 +317,7 @@ def features(
     for name, count in Counter(map(task.file, found)).items():
         if count > 1:
             raise UserError(f"Several videos would be written to {output / name}. Rename one, or leave it out.")
-    own_files = files if part is None else expand_clips(videos, part)
-    return write_results(task, options, own_files, shard_path(output / "videos.csv", part))
+    return write_results(task, options, files, shard_path(output / "videos.csv", part), part)
 
 
 def _timeline_writers(
@@ -362,14 +360,15 @@ def _write_timelines(
     settings: dict[str, Any],
 ) -> int:
     """Predict a timeline for each video, and write all of them to each output. Return 1 if a video failed."""
-    from flowdistill.cli.batch import expand_clips, refuse_segments
+    from flowdistill.cli.batch import expand_clips, refuse_segments, select_shard
     from flowdistill.inference import timeline_files as files
     from flowdistill.inference.limits import WarningSummary
 
     predictor.check_windows(**settings)
     predictor.check_threshold(threshold)
-    problems = expand_clips(patterns, shard)
+    problems = expand_clips(patterns)
     refuse_segments(problems, "--timeline")
+    problems = select_shard(problems, shard)
     videos = [str(video) for video, problem in problems.items() if not problem]
     for pattern in filter(problems.get, problems):
         print(f"{pattern}: {problems[pattern]}.", file=sys.stderr)

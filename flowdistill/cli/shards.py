@@ -9,6 +9,7 @@ from typing import Annotated, NamedTuple
 from typer import Option
 
 from pipeline_lib.utils.errors import UserError
+from pipeline_lib.utils.storage import is_remote
 
 ShardOption = Annotated[
     str | None,
@@ -26,9 +27,17 @@ class Shard(NamedTuple):
     number: int
     num_shards: int
 
-    def contains(self, name: str) -> bool:
-        """Return whether a video belongs to this shard. That depends only on its name, and not on the other videos."""
-        hashed = int.from_bytes(hashlib.sha256(os.fsencode(name)).digest())
+    def contains(self, video: str) -> bool:
+        """Return whether a video belongs to this shard.
+
+        A local file is identified by its name and size, so its shard depends neither on the other videos nor on where
+        a node has mounted or copied it. The size separates namesakes, as in datasets with one folder per recording.
+        """
+        key = video
+        if not is_remote(video):
+            path = Path(video)
+            key = f"{path.name}/{path.stat().st_size if os.path.isfile(path) else ''}"  # noqa: PTH113 (never raises)
+        hashed = int.from_bytes(hashlib.sha256(os.fsencode(key)).digest())
         return hashed % self.num_shards == self.number
 
 

@@ -148,7 +148,7 @@ def _weights_file(path: Path) -> Path:
         raise UserError(f"{path} holds no model. Check the path, and that `fit` or `export` has finished.")
     if not path.exists():
         may_be_hub_id = is_hub_model(path.as_posix()) and len(path.parts) == 2 and not path.is_absolute()
-        hint = " If it is a backbone on the Hub, pass it to `fit --backbone`." if may_be_hub_id else ""
+        hint = " If it is a backbone on the Hub, pass it to `fit --backbone` or to `features`." if may_be_hub_id else ""
         raise UserError(missing_checkpoint(path) if path.suffix == ".pt" else f"{path} is missing.{hint}")
     if path.suffix != ".safetensors" and not is_training_checkpoint(path):
         raise UserError(

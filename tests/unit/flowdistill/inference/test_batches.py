@@ -17,7 +17,7 @@ from many_videos import BAD, NUM_VIDEOS, PREDICT, check_rows, make_videos
 
 from flowdistill import Predictor, load_model
 from flowdistill.__main__ import main
-from flowdistill.cli.batch import expand_clips, expand_videos
+from flowdistill.cli.batch import expand_clips, expand_videos, select_shard
 from flowdistill.cli.shards import Shard
 from flowdistill.inference.batch import WRITERS, BatchRecord, Worker, run_batch
 from pipeline_lib.utils.errors import UserError
@@ -126,7 +126,7 @@ def test_a_parquet_table_is_not_held_in_memory(tmp_path: Path) -> None:
 
 
 def shard_of_each_video(patterns: list[str], num_shards: int) -> dict[str, int]:
-    shards = [expand_clips(patterns, Shard(number, num_shards)) for number in range(num_shards)]
+    shards = [select_shard(expand_clips(patterns), Shard(number, num_shards)) for number in range(num_shards)]
     assert sorted(video for shard in shards for video in shard) == sorted(expand_clips(patterns))
     return {"/".join(Path(video).parts[-2:]): number for number, shard in enumerate(shards) for video in shard}
 
@@ -139,7 +139,7 @@ def test_a_video_stays_in_its_shard_when_others_are_added_and_the_folder_moves(p
         videos = [folder / f"take {number}/video.mp4" for number in reversed(range(num_videos))]
         for video in videos:
             video.parent.mkdir(parents=True)
-            video.touch()
+            video.write_bytes(bytes(int(video.parent.name.split()[1])))
         (folder / "list.txt").write_text("\n".join(map(str, videos)))
         pd.DataFrame({"path": [video.relative_to(folder) for video in videos]}).to_csv(
             folder / "table.csv", index=False
@@ -147,6 +147,7 @@ def test_a_video_stays_in_its_shard_when_others_are_added_and_the_folder_moves(p
         return [pattern.format(folder)]
 
     before = shard_of_each_video(write_folder(tmp_path / "here", 60), num_shards)
+    assert before == shard_of_each_video(list(map(str, tmp_path.glob("here/*/*.mp4"))), num_shards)
     after = shard_of_each_video(write_folder(tmp_path / "node/scratch", 70), num_shards)
     assert before.items() < after.items() and set(before.values()) == set(range(num_shards))
 

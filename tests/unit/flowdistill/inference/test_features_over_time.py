@@ -192,6 +192,20 @@ def test_the_output_mirrors_the_folders_of_the_input(tmp_path: Path, monkeypatch
     assert main(["features", "model", "clips", "-o", "out"]) == 2
 
 
+def test_a_list_that_grows_into_another_folder_leaves_one_array_per_video(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr("flowdistill.cli.common.ModelOptions.load", lambda *_: color_meter())
+    for name in ("one", "two"):
+        Path("clips", name).mkdir(parents=True)
+        record(Path("clips", name, "1.mkv"), clock_frames(8))
+    assert main(["features", "model", "clips/one/1.mkv", "-o", "out"]) == 0
+    written = Path("out/1.npy").stat().st_mtime_ns
+
+    assert main(["features", "model", "clips/two/1.mkv", "clips/one/1.mkv", "-o", "out"]) == 0
+    assert sorted(Path("out").rglob("*.npy")) == [Path("out/one/1.npy"), Path("out/two/1.npy")]
+    assert Path("out/one/1.npy").stat().st_mtime_ns == written
+
+
 def test_features_are_recomputed_only_for_a_changed_video(tmp_path: Path, caplog) -> None:
     extractor = Extractor([color_meter()], 4, None, False, 1)
     output = tmp_path / "a.npy"
