@@ -1,20 +1,23 @@
 """Register models, objectives, distances and dataset formats from outside the package (docs/plugins.md)."""
 
+import dataclasses
 import fnmatch
 import importlib
 import inspect
+import operator
 import os
 import sys
 import traceback
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from functools import cache, partial
+from functools import cache, partial, reduce
 from importlib.metadata import entry_points
 from importlib.util import find_spec
 from pathlib import Path
-from types import SimpleNamespace
-from typing import Any, NamedTuple, TypeVar, get_type_hints
+from types import GenericAlias, SimpleNamespace, UnionType
+from typing import Any, NamedTuple, TypeVar, Union, get_args, get_origin, get_type_hints
 
 from pydantic import ConfigDict, PydanticUserError, create_model
+from pydantic_core import PydanticSerializationError, SchemaError, to_jsonable_python
 
 from pipeline_lib.artifacts.fingerprint import PLUGIN_PREFIX
 from pipeline_lib.artifacts.plugin_edits import RESTART, check_unedited, record_import
@@ -206,16 +209,18 @@ def _options(name: str, function: Callable[..., Any], base: type[Options], input
 
     fields: dict[str, Any] = {}
     for key, parameter in parameters.items():
-        default = ... if parameter.default is parameter.empty else parameter.default
         is_variadic = parameter.kind in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD)
-        if key in inputs or key in base.model_fields or is_variadic or callable(default):
+        if key in inputs or key in base.model_fields or is_variadic:
             continue
 
+        default = _default(function, parameter)
         option_type = _option_type(name, function, parameter)
-        if _yaml_can_express(option_type):
+        is_reserved = key.startswith("_") or key == "model_config" or key in base.__class_vars__
+        if not is_reserved and _yaml_can_express(option_type, default):
             fields[key] = (option_type | None if default is None else option_type, default)
         elif default is ...:
-            raise UserError(f"`{name}`: YAML cannot express the type of the argument `{key}`, so it needs a default.")
+            reason = "its name is reserved" if is_reserved else "YAML cannot express its type"
+            raise UserError(f"`{name}`: the argument `{key}` cannot be an option, because {reason}. Give it a default.")
     return create_model(name, __base__=base, __cls_kwargs__=dict(_ANY_TYPE), **fields)
 
 
@@ -228,23 +233,43 @@ def _parameters(function: Callable[..., Any]) -> Mapping[str, inspect.Parameter]
     return inspect.signature(function).parameters
 
 
-def _option_type(name: str, function: Callable[..., Any], parameter: inspect.Parameter) -> Any:
-    """Evaluate the annotation of one parameter. If there is none that can be evaluated, use its default's type."""
-    if parameter.annotation is not parameter.empty:
-        annotated = SimpleNamespace(__annotations__={parameter.name: parameter.annotation})
-        try:
-            return get_type_hints(annotated, _globals_of(function), include_extras=True)[parameter.name]
-        except (NameError, AttributeError, SyntaxError, TypeError) as error:
-            # Typically the annotation uses a name that is only imported under `if TYPE_CHECKING`.
-            if parameter.default is parameter.empty:
-                raise UserError(
-                    f"`{name}`: the type of the argument `{parameter.name}` cannot be evaluated ({error}). Import it "
-                    "at run time, or give the argument a default."
-                ) from None
+def _default(function: Callable[..., Any], parameter: inspect.Parameter) -> Any:
+    """Return the default of a parameter, or ``...`` if it has none."""
+    # The signature of a dataclass has only a placeholder for a default factory.
+    for field in dataclasses.fields(function) if dataclasses.is_dataclass(function) else ():
+        if field.name == parameter.name and field.default_factory is not dataclasses.MISSING:
+            return field.default_factory()
+    return ... if parameter.default is parameter.empty else parameter.default
 
-    if parameter.default is parameter.empty or parameter.default is None:
-        return Any
-    return type(parameter.default)
+
+def _option_type(name: str, function: Callable[..., Any], parameter: inspect.Parameter) -> Any:
+    """Evaluate the annotation of one parameter. Without one, return the type of its default."""
+    has_default = parameter.default is not parameter.empty
+    if parameter.annotation is parameter.empty:
+        return type(parameter.default) if has_default and parameter.default is not None else Any
+
+    annotated = SimpleNamespace(__annotations__={parameter.name: parameter.annotation})
+    try:
+        hints = get_type_hints(annotated, _globals_of(function), include_extras=True)
+    except (NameError, AttributeError, SyntaxError, TypeError) as error:
+        # Typically the annotation uses a name that is only imported under `if TYPE_CHECKING`.
+        if has_default:
+            return Any
+        raise UserError(
+            f"`{name}`: the type of the argument `{parameter.name}` cannot be evaluated ({error}). Import it at run "
+            "time, or give the argument a default."
+        ) from None
+    return _with_sequences(hints[parameter.name])
+
+
+def _with_sequences(annotation: Any) -> Any:
+    """Replace ``Iterable`` by ``Sequence``, because pydantic would turn the value into an iterator."""
+    origin = get_origin(annotation)
+    if origin in (Union, UnionType):
+        return reduce(operator.or_, map(_with_sequences, get_args(annotation)))
+    if Iterable in (origin, annotation):
+        return GenericAlias(Sequence, get_args(annotation) or Any)
+    return annotation
 
 
 def _globals_of(function: Any) -> dict[str, Any]:
@@ -256,12 +281,13 @@ def _globals_of(function: Any) -> dict[str, Any]:
     return getattr(inspect.unwrap(function), "__globals__", {})
 
 
-def _yaml_can_express(option_type: Any) -> bool:
-    """Return whether a type has values other than None that can be written in YAML."""
+def _yaml_can_express(option_type: Any, default: Any) -> bool:
+    """Return whether YAML can express a default, if there is one, and values of a type other than None."""
     try:
+        to_jsonable_python(None if default is ... else default)
         model = create_model("Option", __config__=_ANY_TYPE, value=(option_type, ...))
         schema = model.model_json_schema()["properties"]["value"]
-    except PydanticUserError:
+    except (PydanticSerializationError, PydanticUserError, SchemaError):
         return False
     return bool(schema.get("type") != "null" and schema.get("anyOf") != [])
 

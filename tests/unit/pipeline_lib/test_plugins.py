@@ -3,6 +3,7 @@
 import shutil
 import sys
 from collections.abc import Callable, Iterator
+from dataclasses import dataclass, field
 from importlib.metadata import EntryPoint
 from pathlib import Path
 from typing import Any
@@ -178,6 +179,10 @@ if TYPE_CHECKING:
     from torch import Tensor
 
 
+class Factory(typing.Protocol):
+    def __call__(self) -> nn.Module: ...
+
+
 @register_objective("hinted")
 def hinted(batch: {tensors}, student, {argument}) -> {tensors}:
     pass
@@ -205,7 +210,9 @@ if sys.version_info >= (3, 14):
         ("x: typing.Optional['int'] = None", 2, "two"),
         ("x: int = None", 2, "two"),
         ("x: str | nn.Module = 'relu'", "gelu", 3),
-        ("x: 'Sequence[int]' = (1, 2)", (3,), 3),
+        ("x: typing.Iterable[int] | None = (1, 2)", (3,), 3),
+        # A hint that cannot be evaluated refuses nothing.
+        ("x: 'Tensor | Sequence[int] | float' = 1", 0.5, None),
     ],
 )
 def test_only_the_type_hints_of_options_matter(folder: Path, style, argument: str, accepted, refused) -> None:
@@ -214,8 +221,9 @@ def test_only_the_type_hints_of_options_matter(folder: Path, style, argument: st
     for kind in ("objective", "model"):
         options = PLUGINS[kind]["hinted"].options
         assert options().x != options(x=accepted).x == accepted
-        with pytest.raises(ValueError, match="x"):
-            options(x=refused)
+        if refused is not None:
+            with pytest.raises(ValueError, match="x"):
+                options(x=refused)
 
 
 @pytest.mark.parametrize("style", ANNOTATIONS)
@@ -227,6 +235,10 @@ def test_only_the_type_hints_of_options_matter(folder: Path, style, argument: st
         "x: list[torch.Tensor] | None = None",
         "x: Callable[..., nn.Module] | None = None",
         "x=torch.float32",
+        "x: torch.device | str = torch.device('cpu')",
+        "x=object()",
+        "x=nn.ReLU",
+        "x: Factory | None = None",
     ],
 )
 def test_an_argument_that_yaml_cannot_express_is_not_an_option(folder: Path, style, argument: str) -> None:
@@ -236,11 +248,24 @@ def test_an_argument_that_yaml_cannot_express_is_not_an_option(folder: Path, sty
 
 
 @pytest.mark.parametrize("style", ANNOTATIONS)
-@pytest.mark.parametrize("argument", ["mask: torch.Tensor", "mask: 'Tensor'"])
+@pytest.mark.parametrize("argument", ["mask: torch.Tensor", "mask: 'Tensor'", "model_config: int"])
 def test_an_unusable_argument_without_a_default_is_named(folder: Path, style, argument: str) -> None:
     (folder / "lab_hints.py").write_text(HINTS.format(argument=argument, **style))
-    with pytest.raises(UserError, match=r"lab_hints\.py:\d+.*`mask`"):
+    with pytest.raises(UserError, match=rf"lab_hints\.py:\d+.*`{argument.partition(':')[0]}`"):
         plugins.load_plugins([folder / "lab_hints.py"])
+
+
+def test_the_default_factory_of_a_dataclass_gives_the_default_of_its_option() -> None:
+    @plugins.register_model("lab_dataclass", layers=["stem"])
+    @dataclass(eq=False)
+    class Model(torch.nn.Module):
+        num_classes: int
+        in_channels: int
+        widths: list[int] = field(default_factory=lambda: [8])
+        endpoints: int = 2
+
+    options = PLUGINS["model"]["lab_dataclass"].options
+    assert options().widths == [8] and options.endpoints == ("stem",)
 
 
 @pytest.mark.parametrize("value", [["missing.py"], "my_lab.py", [3]])

@@ -115,7 +115,8 @@ def imported_by(files: Iterable[Path]) -> set[str]:
             elif isinstance(node, ast.ImportFrom) and node.module:
                 names.add(node.module.split(".")[0])
     known = packages_distributions()
-    outside = names - set(sys.stdlib_module_names) - {"pipeline_lib", "flowdistill"} - OPTIONAL
+    # annotationlib is new in Python 3.14.
+    outside = names - {*sys.stdlib_module_names, "annotationlib"} - {"pipeline_lib", "flowdistill"} - OPTIONAL
     return {canonicalize_name(known[name][0]) for name in outside}
 
 
