@@ -1,7 +1,7 @@
 SHELL := /bin/bash
 .DEFAULT_GOAL := help
-# The interpreter for a new .venv. By default, envs/create_venv.sh finds a supported one.
-PYTHON ?=
+# The interpreter for a new .venv, as in `make demo PYTHON=python3.12`. Otherwise envs/create_venv.sh finds one.
+REQUESTED_PYTHON := $(if $(filter command line,$(origin PYTHON)),$(PYTHON))
 # Only the command line overrides this, because GitHub Actions uses the same name for a folder.
 CONDA := micromamba
 CORES ?= all
@@ -56,7 +56,7 @@ endef
 
 .PHONY: venv
 venv:
-	@GOALS="$(MAKECMDGOALS)" envs/create_venv.sh "$(PYTHON)"
+	@GOALS="$(MAKECMDGOALS)" envs/create_venv.sh "$(REQUESTED_PYTHON)"
 
 $(BIN)/flowdistill: constraints.txt pyproject.toml | venv
 	$(call install,.)

@@ -2,9 +2,11 @@
 # Create .venv with a supported Python, unless it exists already. The Makefile calls this script.
 #
 # Usage: envs/create_venv.sh [PYTHON]
-# Without an argument, it takes the first supported Python on PATH, and otherwise lets uv download one.
+# Without an argument, it takes the first supported one of $PYTHON and those on PATH, and otherwise lets uv download one.
 set -euo pipefail
 requested=${1:-}
+# Not every shell expands the tilde in PYTHON=~/python.
+requested=${requested/#\~/${HOME:-}}
 # These are in order of preference. With 3.14, one dependency of Snakemake has no wheel.
 versions=(3.13 3.12 3.11 3.14)
 range="3.11 to 3.14"
@@ -39,7 +41,7 @@ create_with_uv() (
         trap 'rm -rf "$folder"' EXIT
         PATH=$folder/bin:$PATH
         has_ensurepip python3 && python3 -m venv "$folder"
-        python3 -m pip install --quiet --only-binary :all: --prefix "$folder" uv || exit
+        python3 -m pip install --quiet --no-user --only-binary :all: --prefix "$folder" uv || exit
     fi
     uv venv --no-project --allow-existing --seed --python "cpython$specifier" .venv
 )
@@ -92,7 +94,8 @@ rm -f .venv/bin/python*
 if [[ $requested ]]; then
     exec "$requested" -m venv .venv
 fi
-for candidate in python3 "${versions[@]/#/python}" python; do
+# The shims of pyenv run only its active version, so its other versions are named by their paths.
+for candidate in "${PYTHON:-python3}" python3 "${versions[@]/#/python}" python "${PYENV_ROOT:-${HOME:-}/.pyenv}"/versions/*/bin/python; do
     if is_supported "$candidate" && has_ensurepip "$candidate"; then
         echo "Creating .venv with Python $(version_of "$candidate")"
         exec "$candidate" -m venv .venv

@@ -60,9 +60,13 @@ def test_without_a_usable_python_make_stops_with_a_command(clone: Path, version:
 
 
 @pytest.mark.slow
-def test_a_supported_python_is_found_beside_the_default_one(clone: Path) -> None:
+@pytest.mark.parametrize("path", [f"bin/python{VERSION}", "pyenv/versions/mine/bin/python"])
+def test_a_supported_python_is_found_beside_the_default_one(clone: Path, path: str, monkeypatch) -> None:
+    monkeypatch.setenv("PYENV_ROOT", str(clone / "pyenv"))
+    monkeypatch.setenv("PYTHON", "python3")
+    (clone / path).parent.mkdir(parents=True, exist_ok=True)
     add_program(clone / "bin/python3", OTHER_PYTHON.format(version="3.9"))
-    (clone / f"bin/python{VERSION}").symlink_to(Path(sys.executable).resolve())
+    (clone / path).symlink_to(Path(sys.executable).resolve())
     # An earlier attempt has left a link to the wrong interpreter.
     add_program(clone / ".venv/bin/python", OTHER_PYTHON.format(version="3.9"))
     assert make(clone).returncode == 0
