@@ -17,6 +17,9 @@ PYTEST = PATH="$(CURDIR)/$(BIN):$$PATH" pytest --numprocesses $(PROCESSES) --dis
 # Clusters often set these. A module's packages would replace those of .venv, and a profile would submit the demo's jobs.
 unexport PYTHONPATH PYTHONHOME SNAKEMAKE_PROFILE
 
+# Ruff would also check the code that runs and exports leave in the clone, and it reads .gitignore only in a repository.
+RUFF_PATHS := benchmarks docs examples flowdistill pipeline_lib tests *.md pyproject.toml
+
 COMMA := ,
 # If .venv has been partly deleted, its Python is the system's, and pip must not install anything there.
 PIP := $(BIN)/python -m pip install --quiet --disable-pip-version-check --require-virtualenv --no-user
@@ -98,8 +101,8 @@ docs: $(STAMP) ## build the documentation site into site/; `.venv/bin/mkdocs ser
 
 .PHONY: format
 format: $(STAMP) ## format Python and Snakemake files
-	$(BIN)/ruff format .
-	$(BIN)/ruff check --fix .
+	$(BIN)/ruff format $(RUFF_PATHS)
+	$(BIN)/ruff check --fix $(RUFF_PATHS)
 	$(BIN)/snakefmt Snakefile bootstrap.smk rules
 
 .PHONY: lock
@@ -113,8 +116,8 @@ check-lock: $(STAMP) ## fail if stages.lock is out of date; required on main, no
 
 .PHONY: lint
 lint: $(STAMP) ## check the format, lint and types of the code, the import order, the rules and the Dockerfile
-	$(BIN)/ruff format --check --quiet .
-	$(BIN)/ruff check --quiet .
+	$(BIN)/ruff format --check --quiet $(RUFF_PATHS)
+	$(BIN)/ruff check --quiet $(RUFF_PATHS)
 	$(BIN)/lint-imports --no-cache --no-logo
 	$(BIN)/mypy
 	$(BIN)/snakefmt --check Snakefile bootstrap.smk rules
