@@ -399,13 +399,16 @@ class Machine:
             outcome = self.snakemake(user, "--config", override[2], target=shlex.split(override[1])[0])
             assert outcome.status == 0, outcome.text
         elif "new copies of the same videos" in error:
-            self.snakemake(user, "--config", "allow_data_loss=true")
+            outcome = self.snakemake(user, "--config", "allow_data_loss=true")
+            # A changed file may turn out to be damaged, which only the job notices.
+            if outcome.status != 0:
+                self.follow_remedy(user, outcome.text, is_bold)
         elif "keep_manifest to true" in error:
             self.keeps_manifest[user] = True
         elif "keep_manifest to false" in error:
             self.restore_videos()
             self.keeps_manifest[user] = False
-        elif re.search("restore only their videos|restore them|Add such videos|videos are unusable", error):
+        elif re.search("restore only their|restore them|a complete copy|Add such videos|videos are unusable", error):
             self.restore_videos()
         else:
             pytest.fail(f"This error names no remedy:\n{text}")
@@ -614,6 +617,17 @@ def test_small_purges_add_up_and_new_copies_have_a_way_on(lab: Machine) -> None:
     lab.run()
     (error,) = lab.errors
     assert "have changed" in error
+
+
+@pytest.mark.slow
+def test_a_truncated_video_is_not_accepted_as_a_new_copy(lab: Machine) -> None:
+    lab.keep_manifest("output", True)
+    lab.run()
+    lab.purge({"shards"})
+    lab.truncate("train1", 0)
+    lab.change_setting({"lr": 0.02})
+    lab.run()
+    assert len(lab.errors) == 1 and lab.intact_videos() == set(ROWS)
 
 
 def search(origin: Origin, seed: int, num_rounds: int) -> None:
