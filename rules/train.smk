@@ -4,6 +4,8 @@ from pipeline_lib.config.experiments import CHECKPOINT_FILES, PUBLISHERS
 
 IMPORT_LOG = str(LAYOUT.log("weights", "{source}"))
 
+IMPORT_PREFIX = one_of([*PUBLISHERS, CHECKPOINT_FILES])
+
 
 rule import_weights:
     """Download and convert pretrained weights. This rule has no cache key, so its output is an ordinary file."""
@@ -12,7 +14,7 @@ rule import_weights:
     log:
         IMPORT_LOG,
     wildcard_constraints:
-        source=rf"(?:{one_of([*PUBLISHERS, CHECKPOINT_FILES])})\w+",
+        source=rf"(?:{IMPORT_PREFIX})\w+",
     # Compute nodes are often offline.
     localrule: True
     conda:
